@@ -16,8 +16,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{BackfillFailure, BackfillState, ListUsersResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
-use cirrus_replication::Replication;
-use cirrus_routing::Router;
+use cirrus_routing::{RequestPath, Router};
 use futures::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
@@ -95,10 +94,10 @@ pub struct BackfillRunner {
 
 impl BackfillRunner {
     /// Creates the task. It does nothing until it is started.
-    pub fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+    pub fn new(path: &RequestPath) -> Self {
         BackfillRunner {
-            router: router.clone(),
-            rounds: Rounds::new(router, replication),
+            router: path.router.clone(),
+            rounds: Rounds::new(path),
         }
     }
 

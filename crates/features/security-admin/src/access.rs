@@ -4,36 +4,32 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_auth::{Action, Policy, Resource, changes, password};
-use cirrus_evaluator::Evaluators;
 use cirrus_gateway::Records;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Caller, StoredAccess, StoredSecrets};
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{ChangeAccessResponse, SetAccount};
-use cirrus_routing::ClusterView;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 use crate::peers::SecurityPeers;
 
 /// Serves the requests that change who may do what.
 pub struct AccessControl {
-    cluster: Arc<ClusterView>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     records: Arc<Records>,
     nodes: Arc<SecurityPeers>,
 }
 
 impl AccessControl {
     pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        evaluators: &Arc<Evaluators>,
+        path: &RequestPath,
         records: &Arc<Records>,
         nodes: &Arc<SecurityPeers>,
     ) -> Arc<Self> {
         Arc::new(AccessControl {
-            cluster: cluster.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             records: records.clone(),
             nodes: nodes.clone(),
         })
@@ -50,7 +46,7 @@ impl AccessControl {
         mut change: Change,
         deadline: Instant,
     ) -> Result<ChangeAccessResponse, Failure> {
-        let rights = self.evaluators.rights();
+        let rights = self.path.evaluators.rights();
         let description = changes::describe(&change);
         rights.check(caller, |check| {
             check(Action::Access, Resource::Request(&description))
@@ -74,7 +70,7 @@ impl AccessControl {
             rights.check_quietly(&before, caller, |check| {
                 check(Action::Access, Resource::Request(&description))
             })?;
-            *access = changes::apply(&before, &change, self.cluster.now_ms())?;
+            *access = changes::apply(&before, &change, self.path.cluster.now_ms())?;
             // Never store rules that the nodes could not put into force.
             Policy::new(access.clone()).map(drop)
         };

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use cirrus_auth::changes::no_account;
 use cirrus_auth::{sha256, unauthenticated};
-use cirrus_evaluator::Evaluators;
 use cirrus_gateway::{OWN_CHANGE_TIMEOUT, Records};
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
 use cirrus_platform::threads;
@@ -16,7 +15,7 @@ use cirrus_proto::v1::{
     IssuedCertificate, NodeSecurity, RotateAuthorityRequest, RotateAuthorityResponse,
 };
 use cirrus_proto::{Failure, Reason, time};
-use cirrus_routing::ClusterView;
+use cirrus_routing::RequestPath;
 use cirrus_tls::{Authority, Certificate, Holder, NewKey, Order, Tls, invitation};
 use tokio::time::Instant;
 
@@ -110,8 +109,7 @@ async fn on_files<T: Send + 'static>(
 /// Serves the requests for invitations and certificates, and renews this node's certificate.
 pub struct Certificates {
     config: Arc<SecurityConfig>,
-    cluster: Arc<ClusterView>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     records: Arc<Records>,
     nodes: Arc<SecurityPeers>,
     access: Arc<AccessControl>,
@@ -121,8 +119,7 @@ pub struct Certificates {
 impl Certificates {
     pub(crate) fn new(
         config: &Arc<SecurityConfig>,
-        cluster: &Arc<ClusterView>,
-        evaluators: &Arc<Evaluators>,
+        path: &RequestPath,
         records: &Arc<Records>,
         nodes: &Arc<SecurityPeers>,
         access: &Arc<AccessControl>,
@@ -130,8 +127,7 @@ impl Certificates {
     ) -> Arc<Self> {
         Arc::new(Certificates {
             config: config.clone(),
-            cluster: cluster.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             records: records.clone(),
             nodes: nodes.clone(),
             access: access.clone(),
@@ -160,9 +156,9 @@ impl Certificates {
         deadline: Instant,
     ) -> Result<InviteNodeResponse, Failure> {
         let node_id = request.node_id;
-        let now_ms = self.cluster.now_ms();
+        let now_ms = self.path.cluster.now_ms();
         let secret = rand::random::<[u8; 32]>();
-        if node_id == 0 || self.cluster.was_removed(node_id) {
+        if node_id == 0 || self.path.cluster.was_removed(node_id) {
             return Err(Failure::invalid_field(
                 "node_id",
                 format!(
@@ -217,7 +213,7 @@ impl Certificates {
         let invitation = invitation::decode(&request.invitation)
             .map_err(|error| unauthenticated(error.to_string()))?;
         let hash = sha256(&invitation.secret);
-        let now_ms = self.cluster.now_ms();
+        let now_ms = self.path.cluster.now_ms();
         let redeem = |secrets: &mut StoredSecrets| {
             let found = secrets
                 .invitations
@@ -266,7 +262,7 @@ impl Certificates {
         request: IssueCertificateRequest,
     ) -> Result<IssuedCertificate, Failure> {
         let authority = authority_in(&self.records.secrets()?)?;
-        let policy = self.evaluators.rights().policy();
+        let policy = self.path.evaluators.rights().policy();
         let epoch = policy
             .account(request.account.as_bytes())
             .ok_or_else(|| no_account(&request.account))?
@@ -278,7 +274,7 @@ impl Certificates {
             },
             public_key: &request.public_key,
             hosts: &[],
-            now_ms: self.cluster.now_ms(),
+            now_ms: self.path.cluster.now_ms(),
             lifetime_ms: checked_ttl(request.ttl_ms, ACCOUNT_TTL)?,
         };
         issue(&authority, &order)
@@ -360,7 +356,7 @@ impl Certificates {
             secrets.previous_token_key.clear();
         } else if !request.finish && next.previous.is_empty() {
             let successor = authority
-                .successor(self.cluster.now_ms())
+                .successor(self.path.cluster.now_ms())
                 .map_err(Failure::internal)?;
             next = successor.stored().clone();
 
@@ -423,11 +419,11 @@ impl Certificates {
             .set((certificate.expires_at_ms / 1000) as f64);
 
         let settings = &self.config;
-        let rights = self.evaluators.rights();
+        let rights = self.path.evaluators.rights();
         let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
-        let can_use_secrets = self.cluster.has_read_catalog()
+        let can_use_secrets = self.path.cluster.has_read_catalog()
             && rights.keys().ring().is_ok()
-            && self.cluster.check_knows_cluster().is_ok();
+            && self.path.cluster.check_knows_cluster().is_ok();
         if !can_use_secrets {
             return reloaded.map(drop);
         }
@@ -437,11 +433,12 @@ impl Certificates {
             .await?;
 
         // The administrator comes last, so that a node that is ready can invite others.
-        if settings.needs_tls && !rights.policy().is_enforced() && self.cluster.leads_catalog() {
+        if settings.needs_tls && !rights.policy().is_enforced() && self.path.cluster.leads_catalog()
+        {
             self.access.add_first_administrator(deadline).await?;
         }
 
-        let now_ms = self.cluster.now_ms();
+        let now_ms = self.path.cluster.now_ms();
         let renews_itself = settings.certificate_lifetime_ms > 0;
         let authority = match authority {
             // The catalog may be older than the certificate, for example while it is being filled.
@@ -478,7 +475,7 @@ impl Certificates {
         authority: Authority,
         now_ms: u64,
     ) -> Result<(), Failure> {
-        let holder = Holder::Node(self.cluster.node_id());
+        let holder = Holder::Node(self.path.cluster.node_id());
         let hosts = self.config.hosts.clone();
         let lifetime_ms = self.config.certificate_lifetime_ms;
         let renew = move |tls: &Tls| {
@@ -511,7 +508,7 @@ impl Task for Renewal {
     const CADENCE: Cadence = FILE_CHECKS;
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        self.catalog_next = self.certificates.cluster.catalog_next();
+        self.catalog_next = self.certificates.path.cluster.catalog_next();
         self.certificates
             .refresh_certificate(&self.tls)
             .await
@@ -520,6 +517,7 @@ impl Task for Renewal {
 
     async fn wait(&mut self, until: Instant) {
         self.certificates
+            .path
             .cluster
             .await_catalog(self.catalog_next, until)
             .await;

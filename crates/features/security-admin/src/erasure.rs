@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_control_plane::SecurityRecovery;
-use cirrus_evaluator::Evaluators;
 use cirrus_gateway::Records;
 use cirrus_kv::tables::{self, UserData, user_of_entry};
 use cirrus_kv::{effect, erasures};
@@ -21,7 +20,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{EraseUsersRequest, EraseUsersResponse, SlotRange};
 use cirrus_proto::{Failure, Reason, routing};
-use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
+use cirrus_routing::{REQUEST_TIMEOUT, RequestPath};
 use cirrus_timers::Timers;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -39,10 +38,7 @@ fn slots_of(user: &[u8]) -> [SlotRange; 2] {
 
 /// Serves the requests that erase users.
 pub struct Erasure {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    evaluators: Arc<Evaluators>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
     records: Arc<Records>,
     key_rings: Arc<KeyRings>,
     timers: Arc<Timers>,
@@ -50,19 +46,13 @@ pub struct Erasure {
 
 impl Erasure {
     pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        evaluators: &Arc<Evaluators>,
-        reader: &Arc<ReplicaReader>,
+        path: &RequestPath,
         records: &Arc<Records>,
         key_rings: &Arc<KeyRings>,
         timers: &Arc<Timers>,
     ) -> Arc<Self> {
         Arc::new(Erasure {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            evaluators: evaluators.clone(),
-            reader: reader.clone(),
+            path: path.clone(),
             records: records.clone(),
             key_rings: key_rings.clone(),
             timers: timers.clone(),
@@ -80,14 +70,16 @@ impl Erasure {
     ) -> Result<EraseUsersResponse, Failure> {
         let ring = self.key_rings.key_ring().map_err(with_deletion_hint)?;
         let users = request.users;
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_not_restoring(None)?;
         self.check_users(&users).await?;
 
         let leaves: BTreeSet<u64> = users.iter().map(|user| ring.leaf(user)).collect();
         let erase = |record: &mut StoredEncryption| {
             for leaf in &leaves {
                 *record.generations.entry(*leaf).or_default() += 1;
-                record.erased_at_ms.insert(*leaf, self.cluster.now_ms());
+                record
+                    .erased_at_ms
+                    .insert(*leaf, self.path.cluster.now_ms());
             }
         };
         let status = self.key_rings.next_key_ring(erase).await?;
@@ -144,6 +136,7 @@ impl Erasure {
 
     async fn has_database(&self, user: &Bytes) -> Result<bool, Failure> {
         for end in self
+            .path
             .reader
             .log_ends(|slots| slots.covers(SlotRange::of_user(user)))
             .await?
@@ -155,7 +148,7 @@ impl Erasure {
                 with_pages: false,
                 may_seek: true,
             };
-            let mut scan = self.reader.scan(end.shard_id, request);
+            let mut scan = self.path.reader.scan(end.shard_id, request);
             while let Some(pairs) = scan.next_page().await? {
                 if !pairs.is_empty() {
                     return Ok(true);
@@ -173,7 +166,7 @@ impl Erasure {
         users: &[Bytes],
         counts: &mut EraseUsersResponse,
     ) -> Result<(), Failure> {
-        let first_shard_count = self.cluster.require_info()?.first_shard_count;
+        let first_shard_count = self.path.cluster.require_info()?.first_shard_count;
         let ancestor =
             |slots: SlotRange| routing::shard_of_slot(slots.first as u16, first_shard_count);
         let ancestors: BTreeSet<u32> = users
@@ -192,6 +185,7 @@ impl Erasure {
         let mut done = BTreeSet::new();
         loop {
             let mut ends = self
+                .path
                 .reader
                 .log_ends(|slots| ancestors.contains(&ancestor(slots)))
                 .await?;
@@ -210,7 +204,8 @@ impl Erasure {
                 // The shard's copy in an archive may have names even if the shard itself had none
                 // left. The shard knows which slots that copy has.
                 let last = Command::own(Kind::RemoveErased(conclusion.clone()));
-                self.router
+                self.path
+                    .router
                     .command(end.shard_id, last, Instant::now() + REQUEST_TIMEOUT, true)
                     .await?;
             }
@@ -220,17 +215,17 @@ impl Erasure {
     /// Collects the erasures that the data shards have recorded, and repeats those that the catalog
     /// has lost.
     async fn repeat_stored_erasures(&self) -> Result<(), Failure> {
-        if self.evaluators.rights().keys().ring()?.is_none() {
+        if self.path.evaluators.rights().keys().ring()?.is_none() {
             return Ok(());
         }
         let mut stored = Vec::new();
-        for shard_id in 1..=self.router.shard_count() {
+        for shard_id in 1..=self.path.router.shard_count() {
             let request = ReadState {
                 table: Table::Meta.into(),
                 start: Bytes::from_static(erasures::PREFIX),
                 ..ReadState::default()
             };
-            let mut scan = self.reader.scan(shard_id, request);
+            let mut scan = self.path.reader.scan(shard_id, request);
             while let Some(pairs) = scan.next_page().await? {
                 stored.extend(pairs.iter().filter_map(erasures::stored_by));
             }
@@ -240,7 +235,7 @@ impl Erasure {
 
     /// Asks a shard's leader whether it still has data of other shards.
     async fn has_leftovers(&self, shard_id: u32) -> Result<bool, Failure> {
-        let head = self.reader.read_head(shard_id).await?;
+        let head = self.path.reader.read_head(shard_id).await?;
         Ok(head.own_slots.is_some_and(|slots| slots.has_leftovers))
     }
 
@@ -259,6 +254,7 @@ impl Erasure {
         let command = Command::own(Kind::RemoveErased(removal));
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let executed = self
+            .path
             .router
             .command(shard_id, command, deadline, true)
             .await?;
@@ -284,7 +280,7 @@ impl Erasure {
                 // Erased values no longer say where the indexes by time have their names.
                 may_seek: false,
             };
-            let mut scan = self.reader.scan(shard_id, request);
+            let mut scan = self.path.reader.scan(shard_id, request);
             while let Some(pairs) = scan.next_page().await? {
                 let mut by_user: BTreeMap<Vec<u8>, Vec<Effect>> = BTreeMap::new();
                 for pair in &pairs {

@@ -7,14 +7,13 @@
 use std::sync::Arc;
 
 use cirrus_encryption::KeyRing;
-use cirrus_evaluator::Evaluators;
 use cirrus_gateway::{OWN_CHANGE_TIMEOUT, Records};
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{Blank, KeyRingFile, StoredEncryption};
 use cirrus_proto::v1::NodeSecurity;
 use cirrus_proto::{Failure, feature_level};
-use cirrus_routing::ClusterView;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 use crate::abandoned_keys::{Attempts, KeyRegistry};
@@ -29,8 +28,7 @@ use crate::state::{Credential, FILE_CHECKS, SecurityState};
 pub(crate) struct KeyRingKeeper {
     file: RingFile,
     backup: RingBackup,
-    cluster: Arc<ClusterView>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     records: Arc<Records>,
     nodes: Arc<SecurityPeers>,
     registry: Arc<KeyRegistry>,
@@ -46,8 +44,7 @@ impl KeyRingKeeper {
     pub(crate) fn new(
         file: RingFile,
         backup: RingBackup,
-        cluster: &Arc<ClusterView>,
-        evaluators: &Arc<Evaluators>,
+        path: &RequestPath,
         records: &Arc<Records>,
         nodes: &Arc<SecurityPeers>,
         registry: &Arc<KeyRegistry>,
@@ -56,8 +53,7 @@ impl KeyRingKeeper {
         KeyRingKeeper {
             file,
             backup,
-            cluster: cluster.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             records: records.clone(),
             nodes: nodes.clone(),
             registry: registry.clone(),
@@ -74,11 +70,11 @@ impl KeyRingKeeper {
         let record: StoredEncryption = self.records.record()?;
         let is_foreign =
             |ring: &KeyRing| !record.key_ring_id.is_empty() && ring.id() != record.key_ring_id;
-        if self.evaluators.rights().keys().held().is_none() {
+        if self.path.evaluators.rights().keys().held().is_none() {
             self.load_key_ring(&record, deadline).await?;
         }
 
-        let keys = self.evaluators.rights().keys();
+        let keys = self.path.evaluators.rights().keys();
         match keys.held() {
             Some(ring) if is_foreign(&ring) && ring.version() > 0 => {
                 let path = self.file.path().display();
@@ -101,7 +97,7 @@ impl KeyRingKeeper {
                 }
             }
             // If a backup is to be restored, one of the nodes has its key ring.
-            _ if self.cluster.leads_catalog() => {
+            _ if self.path.cluster.leads_catalog() => {
                 if !self.fetch_key_ring(&record, deadline).await? {
                     keys.hold(KeyRing::generate());
                 }
@@ -166,7 +162,7 @@ impl KeyRingKeeper {
         let version = copy.file.key_ring_version();
         let is_unsaved = copy.saved_version.is_some_and(|saved| saved < version);
         // Earlier versions take no confirmation, and would drop it from the record.
-        let level = self.cluster.feature_level();
+        let level = self.path.cluster.feature_level();
         if !is_unsaved || !level.has_reached(feature_level::SAFE_DEFAULTS) {
             return Ok(false);
         }
@@ -206,7 +202,7 @@ impl KeyRingKeeper {
         let unreadable = match self.file.read().await {
             Ok(stored) => {
                 if let Some(ring) = stored {
-                    self.evaluators.rights().keys().hold(ring);
+                    self.path.evaluators.rights().keys().hold(ring);
                 }
                 self.state.note_key_ring_read();
                 return Ok(());
@@ -244,7 +240,7 @@ impl KeyRingKeeper {
         let has_it = |node: &NodeSecurity| node.key_ring_id == ring.id();
         let needs_change = if known.version > 0 {
             lacks_erasures(known)
-        } else if !self.cluster.leads_catalog() {
+        } else if !self.path.cluster.leads_catalog() {
             false
         } else if known.key_ring_id.is_empty() {
             true
@@ -255,7 +251,7 @@ impl KeyRingKeeper {
         };
         // A node that has just started cannot change the catalog yet. That is no failure, which
         // would be reported as `keys_unavailable`. A later round makes the change.
-        if !needs_change || self.cluster.check_knows_cluster().is_err() {
+        if !needs_change || self.path.cluster.check_knows_cluster().is_err() {
             return Ok(());
         }
 
@@ -287,7 +283,8 @@ impl KeyRingKeeper {
             if let Some(ring) = answer.key_ring
                 && (record.key_ring_id.is_empty() || ring.id == record.key_ring_id)
             {
-                self.evaluators
+                self.path
+                    .evaluators
                     .rights()
                     .keys()
                     .hold(KeyRing::from_stored(&ring)?);
@@ -307,12 +304,15 @@ impl Task for KeyRingKeeper {
     const CADENCE: Cadence = FILE_CHECKS;
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        self.catalog_next = self.cluster.catalog_next();
+        self.catalog_next = self.path.cluster.catalog_next();
         self.refresh().await.map(|()| self.state.next_check())
     }
 
     async fn wait(&mut self, until: Instant) {
-        self.cluster.await_catalog(self.catalog_next, until).await;
+        self.path
+            .cluster
+            .await_catalog(self.catalog_next, until)
+            .await;
     }
 
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {

@@ -14,7 +14,7 @@ use cirrus_proto::internal::v1::{
     execute_request,
 };
 use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
-use cirrus_routing::{Answers, ClusterView, PeerClient, REQUEST_TIMEOUT, Router};
+use cirrus_routing::{Answers, REQUEST_TIMEOUT, RequestPath};
 use tokio::time::Instant;
 
 use crate::abandoned_keys::KeyRegistry;
@@ -30,9 +30,7 @@ const ANSWER_MARGIN: Duration = Duration::from_millis(500);
 
 /// Both ends of the requests about security between nodes.
 pub struct SecurityPeers {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     records: Arc<Records>,
     state: Arc<SecurityState>,
     meter: Arc<UsageMeter>,
@@ -41,18 +39,14 @@ pub struct SecurityPeers {
 
 impl SecurityPeers {
     pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        peers: &Arc<PeerClient>,
+        path: &RequestPath,
         records: &Arc<Records>,
         state: &Arc<SecurityState>,
         meter: &Arc<UsageMeter>,
         registry: &Arc<KeyRegistry>,
     ) -> Arc<Self> {
         Arc::new(SecurityPeers {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             records: records.clone(),
             state: state.clone(),
             meter: meter.clone(),
@@ -85,7 +79,8 @@ impl SecurityPeers {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let index = requirement.catalog_index;
-        self.router
+        self.path
+            .router
             .propagate_requirement(
                 RequireCatalog {
                     security: true,
@@ -117,8 +112,9 @@ impl SecurityPeers {
         };
         let own_answer = self.answer_security(request.clone(), deadline);
         let question = execute_request::Kind::Security(request);
-        self.peers
-            .ask_members(self.cluster.members(), &question, own_answer, deadline)
+        self.path
+            .peers
+            .ask_members(self.path.cluster.members(), &question, own_answer, deadline)
             .await
     }
 

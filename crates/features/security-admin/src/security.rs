@@ -50,38 +50,24 @@ impl Security {
         records: Arc<Records>,
         timers: &Arc<Timers>,
     ) -> Arc<Security> {
-        let RequestPath {
-            replication,
-            evaluators,
-            cluster,
-            peers,
-            router,
-            reader,
-        } = path;
-        let state = SecurityState::new(config, disk, cluster, evaluators);
-        let meter = UsageMeter::new(router, replication, evaluators);
-        let registry = KeyRegistry::new(disk.clone(), cluster, &records);
-        let peers = SecurityPeers::new(cluster, router, peers, &records, &state, &meter, &registry);
-        let access = AccessControl::new(cluster, evaluators, &records, &peers);
-        let certificates = Certificates::new(
-            config, cluster, evaluators, &records, &peers, &access, &state,
-        );
-        let key_rings = KeyRings::new(evaluators, &records, &peers, &registry);
-        let erasure = Erasure::new(
-            cluster, router, evaluators, reader, &records, &key_rings, timers,
-        );
-        let usage = UsageReporter::new(cluster, evaluators, &peers);
-        let keeper = config.encryption.clone().map(|(keys, path)| {
+        let state = SecurityState::new(config, disk, path);
+        let meter = UsageMeter::new(path);
+        let registry = KeyRegistry::new(disk.clone(), &path.cluster, &records);
+        let peers = SecurityPeers::new(path, &records, &state, &meter, &registry);
+        let access = AccessControl::new(path, &records, &peers);
+        let certificates = Certificates::new(config, path, &records, &peers, &access, &state);
+        let key_rings = KeyRings::new(&path.evaluators, &records, &peers, &registry);
+        let erasure = Erasure::new(path, &records, &key_rings, timers);
+        let usage = UsageReporter::new(path, &peers);
+        let keeper = config.encryption.clone().map(|(keys, ring_path)| {
             let file = RingFile::new(
                 keys,
                 disk.clone(),
-                path,
-                replication.node().incarnation.to_bytes(),
+                ring_path,
+                path.replication.node().incarnation.to_bytes(),
             );
-            let backup = RingBackup::new(stores.clone(), cluster.node_id());
-            KeyRingKeeper::new(
-                file, backup, cluster, evaluators, &records, &peers, &registry, &state,
-            )
+            let backup = RingBackup::new(stores.clone(), path.cluster.node_id());
+            KeyRingKeeper::new(file, backup, path, &records, &peers, &registry, &state)
         });
         Arc::new(Security {
             config: config.clone(),

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_control_plane::{Condition, Fault, HealthSource};
-use cirrus_evaluator::Evaluators;
 use cirrus_gateway::JwtKeysProblem;
 use cirrus_platform::Disk;
 use cirrus_platform::tasks::{Cadence, Next};
 use cirrus_proto::internal::v1::{Caller, StoredKeyRing, WrappedKeyRing};
 use cirrus_proto::v1::{HealthFinding, NodeDetails, NodeSecurity};
 use cirrus_proto::{Failure, Reason};
-use cirrus_routing::ClusterView;
+use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 
 use crate::config::SecurityConfig;
@@ -46,8 +45,7 @@ fn jwt_keys_finding(problem: &JwtKeysProblem, node_id: u64) -> HealthFinding {
 pub struct SecurityState {
     config: Arc<SecurityConfig>,
     disk: Arc<dyn Disk>,
-    cluster: Arc<ClusterView>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     /// The fields about the key ring on the disk.
     stored_ring: Mutex<NodeSecurity>,
     /// Whether the node has opened its key ring's file, or has found that there is none.
@@ -61,14 +59,12 @@ impl SecurityState {
     pub(crate) fn new(
         config: &Arc<SecurityConfig>,
         disk: &Arc<dyn Disk>,
-        cluster: &Arc<ClusterView>,
-        evaluators: &Arc<Evaluators>,
+        path: &RequestPath,
     ) -> Arc<Self> {
         Arc::new(SecurityState {
             config: config.clone(),
             disk: disk.clone(),
-            cluster: cluster.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             stored_ring: Mutex::default(),
             jwt_keys_problem: Mutex::default(),
             has_read_key_ring: AtomicBool::new(false),
@@ -112,13 +108,13 @@ impl SecurityState {
     /// Returns this node's key ring for another node that asks for it; `None` if it has none. Fails
     /// with NOT_READY until this node has read its file, since it may turn out to have one.
     pub(crate) fn share_key_ring(&self) -> Result<Option<StoredKeyRing>, Failure> {
-        let keys = self.evaluators.rights().keys();
+        let keys = self.path.evaluators.rights().keys();
         let has_read = self.has_read_key_ring.load(Ordering::Acquire);
         match keys.held() {
             None if keys.encrypts() && !has_read => {
                 let text = format!(
                     "waiting for node {} to open its key ring. {}",
-                    self.cluster.node_id(),
+                    self.path.cluster.node_id(),
                     self.security_problem()
                 );
                 Err(Failure::new(Reason::NotReady, text))
@@ -148,7 +144,7 @@ impl SecurityState {
         let certificate = tls.and_then(|tls| tls.certificate());
         let stored_ring = self.stored_ring.lock().clone();
         NodeSecurity {
-            node_id: self.cluster.node_id(),
+            node_id: self.path.cluster.node_id(),
             problem: self.security_problem(),
             certificate_expires_at_ms: certificate.as_ref().map_or(0, |own| own.expires_at_ms),
             authority: certificate.map_or(0, |own| own.authority),
@@ -176,13 +172,13 @@ impl SecurityState {
 
     fn expired_certificate_problem(&self) -> Option<String> {
         let own = self.config.tls.as_ref()?.certificate()?;
-        expiry::own_expired(&own, self.cluster.now_ms())
+        expiry::own_expired(&own, self.path.cluster.now_ms())
     }
 
     fn expiring_certificate_problem(&self) -> Option<String> {
         let own = self.config.tls.as_ref()?.certificate()?;
         let lifetime_ms = self.config.certificate_lifetime_ms;
-        expiry::own_expiring(&own, lifetime_ms, self.cluster.now_ms())
+        expiry::own_expiring(&own, lifetime_ms, self.path.cluster.now_ms())
     }
 
     /// Records why the node cannot read the identity provider's keys; `None` once it can.
@@ -192,7 +188,7 @@ impl SecurityState {
 
     /// Returns the reason why security keeps the node from serving clients; `None` if it is ready.
     pub(crate) fn security_not_ready(&self) -> Option<String> {
-        let rights = self.evaluators.rights();
+        let rights = self.path.evaluators.rights();
         if let Err(failure) = rights.keys().ring() {
             let problem = self.problems.lock()[Credential::KeyRing as usize].clone();
             return Some(if problem.is_empty() {
@@ -215,20 +211,20 @@ impl HealthSource for SecurityState {
         details.accepts_plain_despite_tls = self.config.tls.is_some() && !self.config.needs_tls;
 
         let found = &mut details.findings;
-        let policy = self.evaluators.rights().policy();
+        let policy = self.path.evaluators.rights().policy();
 
-        if self.stored_ring.lock().has_unsaved_key && self.cluster.leads_catalog() {
+        if self.stored_ring.lock().has_unsaved_key && self.path.cluster.leads_catalog() {
             let message = "the cluster keys have changed since they were saved: copy a node's key \
                            directory, and run `cirrus key saved DIR` with the copy";
             found.push(Condition::KeysNotSaved.finding(message.to_owned()));
         }
-        if let Some(ring) = self.evaluators.rights().keys().held() {
+        if let Some(ring) = self.path.evaluators.rights().keys().held() {
             let warning = erasures_warning(ring.generations().count());
             found.extend(Condition::ErasuresRunningOut.findings(warning));
         }
 
         // This is no fault, since an outage of the provider must not make all nodes unready.
-        let id = self.cluster.node_id();
+        let id = self.path.cluster.node_id();
         if let Some(problem) = self.jwt_keys_problem.lock().as_ref() {
             found.push(jwt_keys_finding(problem, id));
         }
@@ -237,7 +233,7 @@ impl HealthSource for SecurityState {
             found.push(Condition::CertificateExpiring.finding(message));
         }
 
-        let now_ms = self.cluster.now_ms();
+        let now_ms = self.path.cluster.now_ms();
         if let Some(web) = &self.config.web_certificate {
             found.extend(expiry::web_finding(id, &web.certificate(), now_ms));
         }
@@ -265,9 +261,9 @@ impl HealthSource for SecurityState {
         }
 
         // Every node that starts or joins lacks its key ring for a moment, without any failure.
-        let lacks_ring = self.evaluators.rights().keys().ring().is_err();
+        let lacks_ring = self.path.evaluators.rights().keys().ring().is_err();
         let has_failed = !self.problems.lock()[Credential::KeyRing as usize].is_empty();
-        if !lacks_ring || !has_failed || self.cluster.info().is_none() {
+        if !lacks_ring || !has_failed || self.path.cluster.info().is_none() {
             return None;
         }
         Some(Fault {

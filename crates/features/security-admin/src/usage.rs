@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::Evaluators;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::v1::{GetUsageRequest, GetUsageResponse, Usage};
-use cirrus_routing::ClusterView;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 use crate::peers::SecurityPeers;
@@ -19,20 +18,14 @@ const ANSWER_MARGIN: Duration = Duration::from_millis(500);
 
 /// Serves the requests for usage.
 pub struct UsageReporter {
-    cluster: Arc<ClusterView>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     nodes: Arc<SecurityPeers>,
 }
 
 impl UsageReporter {
-    pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        evaluators: &Arc<Evaluators>,
-        nodes: &Arc<SecurityPeers>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(path: &RequestPath, nodes: &Arc<SecurityPeers>) -> Arc<Self> {
         Arc::new(UsageReporter {
-            cluster: cluster.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             nodes: nodes.clone(),
         })
     }
@@ -47,8 +40,8 @@ impl UsageReporter {
         request: GetUsageRequest,
         deadline: Instant,
     ) -> Result<GetUsageResponse, Failure> {
-        self.cluster.check_knows_cluster()?;
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_knows_cluster()?;
+        self.path.cluster.check_not_restoring(None)?;
         let answers = self
             .nodes
             .ask_security(Question::Usage(request.clone()), deadline - ANSWER_MARGIN)
@@ -68,7 +61,7 @@ impl UsageReporter {
                 ..Usage::default()
             });
         }
-        let policy = self.evaluators.rights().policy();
+        let policy = self.path.evaluators.rights().policy();
         for usage in &mut response.users {
             usage.quota = policy.quota(&usage.user).cloned();
         }

@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::Usage;
-use cirrus_replication::{Replication, Shard};
-use cirrus_routing::Router;
+use cirrus_replication::Shard;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 /// A shard is measured again after this many times as long as measuring took: for quotas, and for a
@@ -69,22 +68,14 @@ pub(crate) fn add(sums: &mut BTreeMap<Bytes, Usage>, more: &Usage) {
 
 /// Measures users' resource usage on this node.
 pub(crate) struct UsageMeter {
-    router: Arc<Router>,
-    replication: Arc<Replication>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     measured: tokio::sync::Mutex<HashMap<u32, Measured>>,
 }
 
 impl UsageMeter {
-    pub(crate) fn new(
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-        evaluators: &Arc<Evaluators>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(path: &RequestPath) -> Arc<Self> {
         Arc::new(UsageMeter {
-            router: router.clone(),
-            replication: replication.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             measured: tokio::sync::Mutex::default(),
         })
     }
@@ -93,11 +84,12 @@ impl UsageMeter {
     /// whether a request waits for the result.
     async fn measure_shards(&self, is_asked: bool) -> Result<(), Failure> {
         let mut measured = self.measured.lock().await;
-        let mut shards = self.replication.shards();
+        let mut shards = self.path.replication.shards();
         // The users of a new shard are not known until the map has its split.
-        let shard_ids = 1..=self.router.shard_count();
+        let shard_ids = 1..=self.path.router.shard_count();
         shards.retain(|shard_id, shard| shard_ids.contains(shard_id) && shard.leads());
-        self.evaluators
+        self.path
+            .evaluators
             .stored()
             .retain(|shard_id| shards.contains_key(&shard_id));
         measured.retain(|shard_id, last| {
@@ -105,7 +97,7 @@ impl UsageMeter {
                 .get(shard_id)
                 .is_some_and(|shard| shard.term() == last.term)
         });
-        let policy = Arc::clone(&self.evaluators.rights().policy());
+        let policy = Arc::clone(&self.path.evaluators.rights().policy());
         let version = policy.stored().version;
         for (shard_id, shard) in shards {
             let is_recent = |last: &Measured| {
@@ -144,14 +136,14 @@ impl UsageMeter {
     }
 
     async fn measure_all_users(&self, shard: Arc<Shard>) -> Result<(), Failure> {
-        let evaluators = self.evaluators.clone();
+        let evaluators = self.path.evaluators.clone();
         let measuring = threads::spawn_blocking(move || evaluators.stored().measure(&shard));
         measuring.await.map_err(Failure::internal)?
     }
 
     /// Measures those of the users who may have data in the shard.
     async fn measure_users(&self, shard: Arc<Shard>, mut users: Vec<Bytes>) -> Result<(), Failure> {
-        let map = self.router.shard_map()?;
+        let map = self.path.router.shard_map()?;
         // A name with a closing brace has its key in one slot, and its databases in another.
         users.retain(|user| {
             map.shard_of(user) == shard.id() || map.shard_of(&key_of_user(user)) == shard.id()
@@ -160,7 +152,7 @@ impl UsageMeter {
             return Ok(());
         }
 
-        let evaluators = self.evaluators.clone();
+        let evaluators = self.path.evaluators.clone();
         let measuring =
             threads::spawn_blocking(move || evaluators.stored().measure_users(&shard, &users));
         measuring.await.map_err(Failure::internal)?
@@ -169,15 +161,16 @@ impl UsageMeter {
     /// Measures a user, if this node leads its shard.
     async fn measure_one_user(&self, user: &[u8]) -> Result<(), Failure> {
         let _one_at_a_time = self.measured.lock().await;
-        let shard_id = self.router.shard_of_user(user)?;
-        match self.replication.shard(shard_id) {
+        let shard_id = self.path.router.shard_of_user(user)?;
+        match self.path.replication.shard(shard_id) {
             Some(shard) if shard.leads() => {
                 self.measure_users(shard, vec![Bytes::copy_from_slice(user)])
                     .await
             }
             // Only the leader may report the user's bytes.
             _ => {
-                self.evaluators
+                self.path
+                    .evaluators
                     .stored()
                     .retain(|other_id| other_id != shard_id);
                 Ok(())
@@ -193,11 +186,11 @@ impl UsageMeter {
         } else {
             self.measure_one_user(only_user).await?;
         }
-        let map = self.router.shard_map()?;
+        let map = self.path.router.shard_map()?;
         let is_wanted = |user: &[u8]| only_user.is_empty() || user == only_user;
 
         let mut active = BTreeMap::new();
-        for usage in self.evaluators.shares().usage() {
+        for usage in self.path.evaluators.shares().usage() {
             if is_wanted(&usage.user) {
                 add(&mut active, &usage);
             }
@@ -205,7 +198,7 @@ impl UsageMeter {
 
         // Of the idle users, only the largest can be among the top. The heap drops its smallest.
         let mut largest_idle = BinaryHeap::new();
-        let stored = self.evaluators.stored();
+        let stored = self.path.evaluators.stored();
         stored.visit(|shard_id, user, stored_bytes| {
             // After a split, both shards have the data for a while.
             if !is_wanted(user) || map.shard_of(&key_of_user(user)) != shard_id {
@@ -240,7 +233,7 @@ impl Task for Measuring {
     const CADENCE: Cadence = Cadence::every_ms(1000);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        if self.0.evaluators.rights().policy().has_byte_quotas() {
+        if self.0.path.evaluators.rights().policy().has_byte_quotas() {
             self.0.measure_shards(false).await?;
         }
         Ok(Next::Period)

@@ -57,7 +57,8 @@ impl Timers {
         deadline: Instant,
     ) -> Result<PauseTimersResponse, Failure> {
         let controlled = self.control(Change::Pause(request), deadline).await?;
-        self.router
+        self.path
+            .router
             .propagate(controlled.catalog_index, deadline)
             .await
             .map_err(|failure| {
@@ -168,9 +169,10 @@ impl Timers {
         // One user's timers can be dropped even while another shard is down.
         let user = job.request.clone().unwrap_or_default().user;
         let propagated = if user.is_empty() {
-            self.router.propagate(catalog_index, until).await
+            self.path.router.propagate(catalog_index, until).await
         } else {
-            self.router
+            self.path
+                .router
                 .propagate_to_key(&user, catalog_index, until)
                 .await
         };
@@ -261,7 +263,11 @@ impl Timers {
         let command = ControlTimers {
             change: Some(change),
         };
-        let executed = self.router.change_catalog(command.into(), deadline).await?;
+        let executed = self
+            .path
+            .router
+            .change_catalog(command.into(), deadline)
+            .await?;
 
         let outcome = TimersControlled::try_from(executed.reply.kind)?;
         Ok(Controlled {
@@ -276,7 +282,8 @@ impl Timers {
     async fn await_own_catalog(&self, controlled: &Controlled, deadline: Instant) {
         let now = Instant::now();
         let wait = OWN_CATALOG_WAIT.min(deadline.saturating_duration_since(now) / 2);
-        self.cluster
+        self.path
+            .cluster
             .await_catalog(controlled.catalog_index, now + wait)
             .await;
     }
@@ -308,7 +315,7 @@ impl Task for TimerUpkeep {
     const CADENCE: Cadence = Cadence::every_ms(1000);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let cluster = &self.timers.cluster;
+        let cluster = &self.timers.path.cluster;
         if !cluster.leads_catalog() {
             return Ok(Next::Period);
         }

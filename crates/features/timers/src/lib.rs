@@ -26,11 +26,7 @@ pub use self::service::Timers;
 impl Timers {
     /// Starts the tasks that run the due timers and messages, and the jobs that change them.
     pub fn start(self: &Arc<Self>, path: &RequestPath, tasks: &Tasks) {
-        tasks.start(TimerRunner::new(
-            &path.cluster,
-            &path.router,
-            &path.replication,
-        ));
+        tasks.start(TimerRunner::new(path));
         tasks.start(TimerUpkeep::new(self));
     }
 

@@ -8,8 +8,7 @@ use cirrus_kv::timers;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, log_failure};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{NodeDetails, TimerHealth};
-use cirrus_replication::Replication;
-use cirrus_routing::ClusterView;
+use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -41,19 +40,17 @@ fn describe_metrics() {
 
 /// Knows what is wrong with the timers and messages of the shards that this node leads.
 pub struct TimerMonitor {
-    cluster: Arc<ClusterView>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     /// The last count of each shard that has ever had a failure.
     counts: Mutex<BTreeMap<u32, TimerHealth>>,
 }
 
 impl TimerMonitor {
     /// Creates a monitor that counts nothing until it is started.
-    pub fn new(cluster: &Arc<ClusterView>, replication: &Arc<Replication>) -> Arc<Self> {
+    pub fn new(path: &RequestPath) -> Arc<Self> {
         describe_metrics();
         Arc::new(TimerMonitor {
-            cluster: cluster.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             counts: Mutex::default(),
         })
     }
@@ -68,15 +65,15 @@ impl TimerMonitor {
         let mut health = TimerHealth::default();
         for (shard_id, counts) in self.counts.lock().iter() {
             // A new leader reports the same timers.
-            let shard = self.replication.shard(*shard_id);
+            let shard = self.path.replication.shard(*shard_id);
             if shard.is_some_and(|shard| shard.leads()) {
                 add_timer_counts(&mut health, counts);
             }
         }
 
         // A node without a readable catalog says so in its readiness.
-        if let Ok(controls) = self.cluster.timer_controls() {
-            let now_ms = self.cluster.now_ms();
+        if let Ok(controls) = self.path.cluster.timer_controls() {
+            let now_ms = self.path.cluster.now_ms();
             let jobs = controls.jobs.iter();
             let slow_jobs =
                 jobs.filter(|job| !job.is_done && job.began_at_ms + JOB_MS_MAX < now_ms);
@@ -90,13 +87,13 @@ impl TimerMonitor {
     /// Counts in all shards that this node leads, apart from those that never had a failure.
     async fn count_all(&self) {
         let mut counts = BTreeMap::new();
-        for (shard_id, shard) in self.replication.led_data_shards() {
+        for (shard_id, shard) in self.path.replication.led_data_shards() {
             let head = shard.head_in_memory();
             if head.is_some_and(|head| !head.has_timer_failures) {
                 continue;
             }
 
-            let counting = shard.dry_run(self.cluster.limits(), |transaction| {
+            let counting = shard.dry_run(self.path.cluster.limits(), |transaction| {
                 timers::census(transaction)
             });
             match counting.await {

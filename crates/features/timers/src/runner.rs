@@ -7,15 +7,14 @@
 //! failing timers must not delay ticks.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::ShardHead;
 use cirrus_kv::timers::DueScan;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::Failure;
-use cirrus_replication::{Replication, TIMER_NOTICE_MS};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_replication::TIMER_NOTICE_MS;
+use cirrus_routing::RequestPath;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
 
@@ -23,9 +22,7 @@ use crate::worker::{self, Worker};
 
 /// The task that runs the due timers and messages of the shards that this node leads.
 pub(crate) struct TimerRunner {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     workers: JoinSet<()>,
     /// The shards that have a worker.
     busy: BTreeMap<u32, Id>,
@@ -33,16 +30,10 @@ pub(crate) struct TimerRunner {
 
 impl TimerRunner {
     /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-    ) -> Self {
+    pub(crate) fn new(path: &RequestPath) -> Self {
         worker::describe_metrics();
         TimerRunner {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             workers: JoinSet::new(),
             busy: BTreeMap::new(),
         }
@@ -56,7 +47,7 @@ impl TimerRunner {
 
         // The head's time has passed timers that were held, and these holds may have ended. Without
         // a catalog, no handler could run anyway.
-        match self.cluster.timer_controls() {
+        match self.path.cluster.timer_controls() {
             Ok(controls) => DueScan::earliest_ms(head, &controls.holds).unwrap_or(0),
             Err(_) => head.next_timer_ms,
         }
@@ -85,10 +76,10 @@ impl Task for TimerRunner {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         // A restore loads timers before the data and the libraries that they need.
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_not_restoring(None)?;
 
         let mut pause = Self::CADENCE.period();
-        for (shard_id, shard) in self.replication.led_data_shards() {
+        for (shard_id, shard) in self.path.replication.led_data_shards() {
             if self.busy.contains_key(&shard_id) {
                 continue;
             }
@@ -103,7 +94,7 @@ impl Task for TimerRunner {
                 // A timer is due, or the head is not in memory. Unlike this task, a worker may wait
                 // for the disk to find out.
                 Some(_) | None => {
-                    let worker = Worker::new(&self.cluster, &self.router, shard);
+                    let worker = Worker::new(&self.path, shard);
                     let task = self.workers.spawn(worker.run());
                     self.busy.insert(shard_id, task.id());
                 }
@@ -115,7 +106,7 @@ impl Task for TimerRunner {
     async fn wait(&mut self, until: Instant) {
         tokio::select! {
             Some(ended) = self.workers.join_next_with_id() => self.end_worker(ended),
-            () = self.replication.timer_notice().notified() => {}
+            () = self.path.replication.timer_notice().notified() => {}
             () = tokio::time::sleep_until(until) => {}
         }
     }

@@ -15,7 +15,7 @@ use cirrus_proto::v1::{
     ChangeTimersRequest, ChangeTimersResponse, ImportTimersRequest, ImportTimersResponse,
     ListTimersRequest, ListTimersResponse, Timer,
 };
-use cirrus_routing::{ClusterView, Router};
+use cirrus_routing::RequestPath;
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -27,17 +27,13 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// Lists, retries, drops, pauses and imports timers and messages.
 pub struct Timers {
-    pub(crate) cluster: Arc<ClusterView>,
-    pub(crate) router: Arc<Router>,
+    pub(crate) path: RequestPath,
 }
 
 impl Timers {
     /// Creates the service. Nothing runs until [`Self::start`].
-    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>) -> Arc<Self> {
-        Arc::new(Timers {
-            cluster: cluster.clone(),
-            router: router.clone(),
-        })
+    pub fn new(path: &RequestPath) -> Arc<Self> {
+        Arc::new(Timers { path: path.clone() })
     }
 
     /// Returns one page. All shards list from the same key on, so a token stays valid through
@@ -52,7 +48,7 @@ impl Timers {
     ) -> Result<ListTimersResponse, Failure> {
         let mut page = self.merged_page(&request, NO_DROP, deadline).await?;
 
-        let controls = self.cluster.timer_controls()?;
+        let controls = self.path.cluster.timer_controls()?;
         for timer in &mut page.timers {
             timer.pause = pause_of(&controls.holds, timer);
         }
@@ -71,7 +67,7 @@ impl Timers {
 
         // Begin again if a shard was split in the meantime.
         loop {
-            let map = self.router.shard_map()?;
+            let map = self.path.router.shard_map()?;
             let mut queries = Vec::new();
             for (shard_id, slots) in map.shards() {
                 let is_for_all_users = request.user.is_empty();
@@ -89,7 +85,7 @@ impl Timers {
             let add_page = |merged, page| std::future::ready(Ok(merge(merged, page, size)));
             let first = ListTimersResponse::default();
             match pages.try_fold(first, add_page).await {
-                Err(failure) if self.router.has_newer_map(&map, &failure) => {}
+                Err(failure) if self.path.router.has_newer_map(&map, &failure) => {}
                 merged => return merged,
             }
         }
@@ -101,7 +97,8 @@ impl Timers {
         query: ShardTimers,
         deadline: Instant,
     ) -> Result<ListTimersResponse, Failure> {
-        self.router
+        self.path
+            .router
             .ask_shard(shard_id, query.into(), deadline)
             .await?
             .try_into()
@@ -192,10 +189,11 @@ impl Timers {
         kind: command::Kind,
         deadline: Instant,
     ) -> Result<u32, Failure> {
-        let shard_id = self.router.shard_of(user)?;
+        let shard_id = self.path.router.shard_of(user)?;
         let command = Command::own(kind);
         let may_forward = true;
         let executed = self
+            .path
             .router
             .command(shard_id, command, deadline, may_forward)
             .await?;

@@ -23,7 +23,7 @@ use cirrus_proto::internal::v1::{Command, Done, RunTimer, TimerOutcome, TimerTur
 use cirrus_proto::v1::TimerId;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
-use cirrus_routing::{ClusterView, Router};
+use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -80,8 +80,7 @@ struct Ended {
 }
 
 pub(crate) struct Worker {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
+    path: RequestPath,
     shard: Arc<Shard>,
     running: FuturesUnordered<BoxFuture<'static, Ended>>,
     /// The timers and queues in `running`.
@@ -99,15 +98,10 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        shard: Arc<Shard>,
-    ) -> Worker {
+    pub(crate) fn new(path: &RequestPath, shard: Arc<Shard>) -> Worker {
         Worker {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            batcher: Batcher::new(router, shard.id()),
+            path: path.clone(),
+            batcher: Batcher::new(&path.router, shard.id()),
             shard,
             running: FuturesUnordered::new(),
             started: BTreeSet::new(),
@@ -136,10 +130,10 @@ impl Worker {
         let mut has_worked = false;
         loop {
             self.collect_batches(Instant::now()).await;
-            let holds = self.cluster.timer_controls()?.holds.clone();
+            let holds = self.path.cluster.timer_controls()?.holds.clone();
             let scan = self
                 .shard
-                .dry_run(self.cluster.limits(), move |transaction| {
+                .dry_run(self.path.cluster.limits(), move |transaction| {
                     Ok(DueScan::begin(transaction.head(), &holds))
                 })
                 .await?;
@@ -206,7 +200,7 @@ impl Worker {
     /// Starts the commands for the scan's next entries, and waits a while for their replies.
     /// Returns whether it has started any.
     async fn run_round(&mut self, scan: &mut DueScan) -> Result<bool, Failure> {
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_not_restoring(None)?;
         if !self.shard.leads() {
             return Err(self.shard.elsewhere());
         }
@@ -249,7 +243,7 @@ impl Worker {
         let began = Instant::now();
         let (due, advanced) = self
             .shard
-            .dry_run(self.cluster.limits(), move |transaction| {
+            .dry_run(self.path.cluster.limits(), move |transaction| {
                 let due = copy.next(transaction, count, &skipped)?;
                 Ok((due, copy))
             })
@@ -304,7 +298,7 @@ impl Worker {
     /// Whether this is a queue whose receiver is in another shard.
     fn crosses(&self, id: &TimerId) -> Result<bool, Failure> {
         let is_message = !id.receiver.is_empty();
-        Ok(is_message && self.router.shard_of(&id.receiver)? != self.shard.id())
+        Ok(is_message && self.path.router.shard_of(&id.receiver)? != self.shard.id())
     }
 
     /// Lets the senders go on whose outboxes have been sent. If there is none, waits for one until

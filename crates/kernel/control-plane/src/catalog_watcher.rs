@@ -6,40 +6,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog as catalog;
-use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
 use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::{StoredBackups, StoredCluster, StoredLayout};
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::{Replication, Shard};
-use cirrus_routing::{ClusterSnapshot, ClusterView, Router};
+use cirrus_replication::Shard;
+use cirrus_routing::{ClusterSnapshot, RequestPath};
 use tokio::time::Instant;
 
 use crate::identity::IdentityFile;
 
 /// Keeps the [`ClusterView`] and the shard map as new as this node's replica of the catalog.
 pub struct CatalogWatcher {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     identity: Arc<IdentityFile>,
 }
 
 impl CatalogWatcher {
     /// Creates a watcher that updates `cluster` and `router`.
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-        evaluators: &Arc<Evaluators>,
-        identity: &Arc<IdentityFile>,
-    ) -> Arc<Self> {
+    pub fn new(path: &RequestPath, identity: &Arc<IdentityFile>) -> Arc<Self> {
         Arc::new(CatalogWatcher {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             identity: identity.clone(),
         })
     }
@@ -61,7 +48,7 @@ impl CatalogWatcher {
         let Err(failure) = self.refresh().await else {
             return Ok(());
         };
-        let replica = self.replication.shard(CATALOG_SHARD);
+        let replica = self.path.replication.shard(CATALOG_SHARD);
         if !replica.is_some_and(|replica| replica.state().is_damaged()) {
             return Err(failure);
         }
@@ -79,25 +66,25 @@ impl CatalogWatcher {
     /// INTERNAL if the catalog is unreadable, or the data directory cannot be marked with a new
     /// feature level.
     pub async fn refresh(&self) -> Result<(), Failure> {
-        let Some(replica) = self.replication.shard(CATALOG_SHARD) else {
+        let Some(replica) = self.path.replication.shard(CATALOG_SHARD) else {
             return Ok(());
         };
-        if applied_index(&replica) <= self.cluster.read_at() {
+        if applied_index(&replica) <= self.path.cluster.read_at() {
             return Ok(());
         }
 
         let records = CatalogRecords::read(&replica)?;
         // Take the rights as the replica has them now, without waiting for any entry.
-        self.evaluators.rights().refresh(0, Duration::ZERO)?;
+        self.path.evaluators.rights().refresh(0, Duration::ZERO)?;
 
         let stored_level = ClusterLevel::from_number(records.cluster.feature_level);
         if let ClusterLevel::Known(level) = stored_level
-            && !self.replication.feature_level().has_reached(level)
+            && !self.path.replication.feature_level().has_reached(level)
         {
             // Mark the data directory first, so that no older program opens it after the node has
             // used the new level.
             self.identity.store_feature_level(level).await?;
-            self.replication.raise_feature_level(level);
+            self.path.replication.raise_feature_level(level);
             tracing::info!(
                 feature_level = level,
                 "the cluster has reached a feature level"
@@ -105,8 +92,8 @@ impl CatalogWatcher {
         }
 
         // The map comes first, so that it is never older than the layout.
-        self.router.notice_splits(&records.layout);
-        self.cluster.advance(ClusterSnapshot {
+        self.path.router.notice_splits(&records.layout);
+        self.path.cluster.advance(ClusterSnapshot {
             layout: Arc::new(records.layout),
             backups: records.backups,
             read_at: records.read_at,
@@ -165,23 +152,29 @@ impl Task for Watch {
         let refreshed = self.watcher.refresh().await;
 
         // Calls leave their snapshots of the catalog behind, which keep old entries on the disk.
-        if let Some(replica) = self.watcher.replication.shard(CATALOG_SHARD) {
+        if let Some(replica) = self.watcher.path.replication.shard(CATALOG_SHARD) {
             replica.reclaim_snapshots();
         }
 
         // The new shard of a running split can appear without any change in the catalog.
-        let layout = self.watcher.cluster.layout();
-        self.watcher.router.notice_splits(&layout);
+        let layout = self.watcher.path.cluster.layout();
+        self.watcher.path.router.notice_splits(&layout);
         refreshed.map(|()| Next::Period)
     }
 
     /// New entries are noticed at once. The period is for a replica that is started or replaced.
     async fn wait(&mut self, until: Instant) {
-        let next_index = self.watcher.cluster.read_at() + 1;
+        let next_index = self.watcher.path.cluster.read_at() + 1;
         if next_index == self.woken_for {
             // The entry has arrived but was not read, so waiting for it would return at once.
             tokio::time::sleep_until(until).await;
-        } else if self.watcher.cluster.await_catalog(next_index, until).await {
+        } else if self
+            .watcher
+            .path
+            .cluster
+            .await_catalog(next_index, until)
+            .await
+        {
             self.woken_for = next_index;
         }
     }

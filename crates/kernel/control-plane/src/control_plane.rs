@@ -101,21 +101,13 @@ impl ControlPlane {
         tasks: &Arc<Tasks>,
         serving: &Tasks,
     ) -> Arc<ControlPlane> {
-        let RequestPath {
-            replication,
-            evaluators,
-            cluster,
-            peers,
-            router,
-            ..
-        } = path;
         let identity_file = &config.identity_file;
-        let watcher = CatalogWatcher::new(cluster, router, replication, evaluators, identity_file);
+        let watcher = CatalogWatcher::new(path, identity_file);
 
         // The parts that report their health, and the status that they report to.
-        let creator = ReplicaCreator::new(router, replication);
-        let trends = Trends::new(config.disk_usage, replication);
-        let split_reasons = SplitReasons::new(cluster, router, replication);
+        let creator = ReplicaCreator::new(path);
+        let trends = Trends::new(config.disk_usage, &path.replication);
+        let split_reasons = SplitReasons::new(path);
         let mut health_sources = config.health_sources;
         health_sources.push(creator.clone());
         health_sources.push(trends.clone());
@@ -124,51 +116,34 @@ impl ControlPlane {
         let status = LocalStatus::new(
             config.reported,
             health_sources,
-            cluster,
-            router,
-            replication,
+            path,
             &trends,
             &split_reasons,
         );
-        let surveyor = Surveyor::new(cluster, replication, peers, &status, &watcher);
+        let surveyor = Surveyor::new(path, &status, &watcher);
 
         // Stops and restarts.
-        let stop_leases = StopLeases::new(cluster, &status, &surveyor);
-        let quarantine = evaluators.quarantine().clone();
+        let stop_leases = StopLeases::new(&path.cluster, &status, &surveyor);
+        let quarantine = path.evaluators.quarantine().clone();
         let file = QuarantineFile::open(config.disk, &config.data_dir, quarantine);
-        let backstop = Backstop::start(file, cluster, peers, &status, &stop_leases, serving);
+        let backstop = Backstop::start(file, path, &status, &stop_leases, serving);
 
         // Nodes, and where the replicas belong.
-        let registrar = Registrar::new(
-            cluster,
-            router,
-            replication,
-            peers,
-            &surveyor,
-            would_found_alone,
-        );
-        let membership = Membership::new(
-            config.membership,
-            cluster,
-            replication,
-            peers,
-            identity_file,
-            &registrar,
-            tasks,
-        );
-        let editor = LayoutEditor::new(cluster, router, replication, &surveyor, &watcher);
+        let registrar = Registrar::new(path, &surveyor, would_found_alone);
+        let membership = Membership::new(config.membership, path, identity_file, &registrar, tasks);
+        let editor = LayoutEditor::new(path, &surveyor, &watcher);
 
         Arc::new(ControlPlane {
-            verifier: Verifier::new(cluster, router, replication, peers, &status),
-            debugging: Debugging::new(cluster, replication, peers, &surveyor),
-            stop_orders: StopOrders::new(replication, &status, &stop_leases),
-            placement: Placement::new(cluster, replication, &surveyor, &editor, &registrar),
+            verifier: Verifier::new(path, &status),
+            debugging: Debugging::new(path, &surveyor),
+            stop_orders: StopOrders::new(&path.replication, &status, &stop_leases),
+            placement: Placement::new(path, &surveyor, &editor, &registrar),
             forwarded_commands: ForwardedCommands::new(&registrar, &editor),
             definitions: Definitions::new(path, config.linter),
-            calls: Calls::new(cluster, router, evaluators, peers),
-            top: Top::new(cluster, router, replication, evaluators, peers),
-            recent_metrics: RecentMetrics::new(cluster, evaluators, &surveyor),
-            capacity: Capacity::new(evaluators.procedure_settings()),
+            calls: Calls::new(path),
+            top: Top::new(path),
+            recent_metrics: RecentMetrics::new(path, &surveyor),
+            capacity: Capacity::new(path.evaluators.procedure_settings()),
             status,
             surveyor,
             stop_leases,
@@ -198,44 +173,33 @@ impl ControlPlane {
         self.membership.resume(identity).await?;
         self.watcher.refresh_at_start().await?;
 
-        let RequestPath {
-            replication,
-            cluster,
-            peers,
-            router,
-            ..
-        } = path;
         self.membership.start();
         self.creator.start(wanted_replicas, tasks);
         self.watcher.start(tasks);
         self.split_reasons.start(tasks);
-        tasks.start(Reconciler::new(cluster, router, replication));
+        tasks.start(Reconciler::new(path));
         tasks.start(Planner::new(
-            cluster,
-            router,
-            replication,
+            path,
             &self.surveyor,
             &self.watcher,
             &self.editor,
         ));
-        tasks.start(ReplicaRemoval::new(cluster, replication, peers));
+        tasks.start(ReplicaRemoval::new(path));
         tasks.start(TrendSampler(self.trends.clone()));
-        tasks.start(ExpirySweep::new(cluster, replication));
+        tasks.start(ExpirySweep::new(path));
         tasks.start(LevelMigration::new(
-            replication,
+            &path.replication,
             &self.surveyor,
             &self.editor,
         ));
-        tasks.start(TagIndexBackfill::new(replication));
+        tasks.start(TagIndexBackfill::new(&path.replication));
         tasks.start(StatusMetrics::new(
-            cluster,
-            router,
-            replication,
+            path,
             &self.status,
             &self.surveyor,
             &self.backstop,
         ));
-        tasks.start(ScheduleRunner::new(cluster, router, replication));
+        tasks.start(ScheduleRunner::new(path));
         Ok(())
     }
 

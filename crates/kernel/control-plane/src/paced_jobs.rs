@@ -1,14 +1,12 @@
 //! What the runners of rollouts and of backfills share. The catalog has each job with its progress,
 //! and its leader works through one page of each job in a round, in batches at the job's rate.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::View;
 use cirrus_platform::tasks::Next;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::Replication;
-use cirrus_routing::Router;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 /// Time limit for each request of a job.
@@ -33,8 +31,7 @@ pub trait Job: PartialEq + Send + Sync + Sized + 'static {
 
 /// Finds the jobs of one kind that this node has to run.
 pub struct Rounds<J: Job> {
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     /// The catalog's position when it last had no such job.
     idle_at: Option<u64>,
     /// What all shards are known to require.
@@ -43,10 +40,10 @@ pub struct Rounds<J: Job> {
 
 impl<J: Job> Rounds<J> {
     /// Creates the state of a task that has not run a round yet.
-    pub fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+    pub fn new(path: &RequestPath) -> Self {
         Rounds {
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
+
             idle_at: None,
             propagated: Vec::new(),
         }
@@ -75,7 +72,8 @@ impl<J: Job> Rounds<J> {
 
     /// Returns the catalog's next index, if this node leads it.
     fn position(&self) -> Option<u64> {
-        self.replication
+        self.path
+            .replication
             .shard(CATALOG_SHARD)
             .filter(|catalog| catalog.leads())
             .map(|catalog| catalog.applied_next())
@@ -83,7 +81,7 @@ impl<J: Job> Rounds<J> {
 
     /// Like [`Self::begin`], but the shards may not know these jobs' versions yet.
     pub async fn read_jobs(&self) -> Result<Vec<J>, Failure> {
-        let replica = self.replication.shard(CATALOG_SHARD);
+        let replica = self.path.replication.shard(CATALOG_SHARD);
         let Some(catalog) = replica.filter(|catalog| catalog.leads()) else {
             return Ok(Vec::new());
         };
@@ -104,7 +102,8 @@ impl<J: Job> Rounds<J> {
             return Err(Failure::new(Reason::NoLeader, text));
         };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        self.router
+        self.path
+            .router
             .propagate(position.saturating_sub(1), deadline)
             .await?;
         self.propagated = versions;

@@ -16,8 +16,8 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{NodeState, ShardStatus, VerifiedReplica, VerifyOutcome, VerifyResponse};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::{Node, Recipient, Replication};
-use cirrus_routing::{Answers, ClusterView, PeerClient, Router, ask_all};
+use cirrus_replication::{Node, Recipient};
+use cirrus_routing::{Answers, RequestPath, ask_all};
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
@@ -50,10 +50,7 @@ struct Replicas {
 
 /// Compares the replicas of shards, and describes and hashes those of this node.
 pub struct Verifier {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     status: Arc<LocalStatus>,
     /// Taken while a replica is being hashed, so that only one is hashed at a time.
     hashing: Semaphore,
@@ -61,18 +58,9 @@ pub struct Verifier {
 
 impl Verifier {
     /// Creates a verifier. It compares replicas only on request.
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-        peers: &Arc<PeerClient>,
-        status: &Arc<LocalStatus>,
-    ) -> Arc<Self> {
+    pub fn new(path: &RequestPath, status: &Arc<LocalStatus>) -> Arc<Self> {
         Arc::new(Verifier {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             status: status.clone(),
             hashing: Semaphore::new(1),
         })
@@ -80,11 +68,11 @@ impl Verifier {
 
     /// Describes this node's replica of a shard. The answer is empty if there is none.
     pub fn local_replica(&self, shard_id: u32) -> DescribeReplicaResponse {
-        let Some(shard) = self.replication.shard(shard_id) else {
+        let Some(shard) = self.path.replication.shard(shard_id) else {
             return DescribeReplicaResponse::default();
         };
         let applied = shard.state().applied();
-        let map = self.router.shard_map().ok();
+        let map = self.path.router.shard_map().ok();
         let slots = map.and_then(|map| map.slots_of(shard_id));
         DescribeReplicaResponse {
             replica: Some(self.status.replica_status(&shard, slots)),
@@ -104,9 +92,10 @@ impl Verifier {
         request: HashReplicaRequest,
     ) -> Result<HashReplicaResponse, Failure> {
         let shard = self
+            .path
             .replication
             .shard(request.shard_id)
-            .ok_or_else(|| self.router.elsewhere(request.shard_id))?;
+            .ok_or_else(|| self.path.router.elsewhere(request.shard_id))?;
         let _only_one = self.hashing.try_acquire().map_err(|_| {
             Failure::new(
                 Reason::TooManyRequests,
@@ -197,11 +186,11 @@ impl Verifier {
             bytes_per_second,
         };
         let hashing = async {
-            if node_id == self.cluster.node_id() {
+            if node_id == self.path.cluster.node_id() {
                 return self.hash_replica(request).await;
             }
             let node = self.member(node_id)?;
-            self.peers.hash_replica(&node, request).await
+            self.path.peers.hash_replica(&node, request).await
         };
 
         let Ok(hashed) = tokio::time::timeout(HASH_TIMEOUT, hashing).await else {
@@ -214,7 +203,7 @@ impl Verifier {
     }
 
     fn member(&self, node_id: u64) -> Result<Recipient, Failure> {
-        let node = self.cluster.members().remove(&node_id);
+        let node = self.path.cluster.members().remove(&node_id);
         node.as_ref().map(Recipient::from).ok_or_else(|| {
             Failure::internal(format!(
                 "node {node_id} is not in this node's member list, and may have just joined or \
@@ -272,12 +261,17 @@ impl Verifier {
             let node_id = node.node_id;
             let answer = match silent.get(&node_id) {
                 Some(failure) => Err(failure.clone()),
-                None if node_id == self.cluster.node_id() => Ok(self.local_replica(shard_id)),
-                None => self.peers.describe_replica(&(&node).into(), shard_id).await,
+                None if node_id == self.path.cluster.node_id() => Ok(self.local_replica(shard_id)),
+                None => {
+                    self.path
+                        .peers
+                        .describe_replica(&(&node).into(), shard_id)
+                        .await
+                }
             };
             answer.map(|answer| answer.replica)
         };
-        ask_all(self.cluster.members(), ask).await
+        ask_all(self.path.cluster.members(), ask).await
     }
 
     /// Returns the nodes that should have a replica of a shard; all nodes if no replica names any.
@@ -300,7 +294,7 @@ impl Verifier {
             if shard_id == CATALOG_SHARD {
                 // No shard depends on a dead or drained node. It remains a learner of the catalog
                 // only so that it can return.
-                let layout = self.cluster.layout();
+                let layout = self.path.cluster.layout();
                 for node_id in &newest.learners {
                     let node = layout.nodes.get(node_id);
                     let is_inactive = node.is_some_and(|node| node.state() != NodeState::Active);

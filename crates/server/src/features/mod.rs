@@ -74,7 +74,7 @@ struct HealthReporters {
 
 impl HealthReporters {
     fn new(config: &NodeConfig, path: &RequestPath, records: &Arc<Records>) -> Self {
-        let timers = Timers::new(&path.cluster, &path.router);
+        let timers = Timers::new(path);
         let security = Security::new(
             &Arc::new(config.security.clone()),
             &config.machine.disk,
@@ -85,8 +85,8 @@ impl HealthReporters {
         );
         let stores = config.stores.clone();
         HealthReporters {
-            archivers: Archivers::new(stores, &path.cluster, &path.replication, &path.peers),
-            timer_monitor: TimerMonitor::new(&path.cluster, &path.replication),
+            archivers: Archivers::new(stores, path),
+            timer_monitor: TimerMonitor::new(path),
             timers,
             security,
         }
@@ -138,12 +138,7 @@ impl Features {
         let control = node.control();
 
         let sql = SqlService::new(path, sql);
-        let redis_peers = RedisPeers::new(
-            &path.cluster,
-            &path.replication,
-            &path.peers,
-            redis.reply_reader(),
-        );
+        let redis_peers = RedisPeers::new(path, redis.reply_reader());
         let releases = Releases::new(
             path,
             &control.definitions,
@@ -158,8 +153,7 @@ impl Features {
         };
         let history = History::new(path, control, &config.stores, archivers, hooks);
         let audit = AuditLog::new(
-            &path.cluster,
-            &path.evaluators,
+            path,
             &config.data_dir.join("audit"),
             audit.keep_ms,
             audit.keep_mib << 20,
@@ -187,13 +181,8 @@ impl Features {
         self.timer_monitor.start(tasks);
         self.releases.start(tasks);
         self.history.start(path, tasks);
-        tasks.start(BackfillRunner::new(&path.router, &path.replication));
-        tasks.start(LeftoverSweep::new(
-            &path.cluster,
-            &path.router,
-            &path.replication,
-            evaluators::sweep_pages,
-        ));
+        tasks.start(BackfillRunner::new(path));
+        tasks.start(LeftoverSweep::new(path, evaluators::sweep_pages));
         tasks.spawn(
             "dropping counts of keys",
             self.redis.clone().evict_periodically(),

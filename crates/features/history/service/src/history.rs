@@ -53,57 +53,37 @@ impl History {
         archivers: Arc<Archivers>,
         security: SecurityHooks,
     ) -> Arc<History> {
-        let RequestPath {
-            replication,
-            evaluators,
-            cluster,
-            peers,
-            router,
-            reader,
-        } = path;
-        let keys = evaluators.rights().keys();
+        let keys = path.evaluators.rights().keys();
         let editor = &control.editor;
 
-        let recovery_peers = RecoveryPeers::new(cluster, router, replication, peers, editor);
-        let reconciliation =
-            Reconciliation::new(security.recovery, cluster, router, reader, &recovery_peers);
+        let recovery_peers = RecoveryPeers::new(path, editor);
+        let reconciliation = Reconciliation::new(security.recovery, path, &recovery_peers);
         let recovery = Recovery::new(
             reconciliation,
             archivers.clone(),
-            cluster,
-            router,
-            replication,
+            path,
             editor,
             &recovery_peers,
         );
 
-        let past = Past::new(keys.clone(), cluster, reader, &archivers);
-        let quarantine = evaluators.quarantine().clone();
-        let user_restore =
-            UserRestore::new(keys.clone(), cluster, router, &past, reader, quarantine);
-        let restore_lock = RestoreLock::new(cluster, &control.surveyor, editor, &recovery_peers);
+        let past = Past::new(keys.clone(), path, &archivers);
+        let quarantine = path.evaluators.quarantine().clone();
+        let user_restore = UserRestore::new(keys.clone(), path, &past, quarantine);
+        let restore_lock =
+            RestoreLock::new(&path.cluster, &control.surveyor, editor, &recovery_peers);
         let cluster_restore = ClusterRestore::new(
             stores.clone(),
             keys.clone(),
             security.restore,
-            cluster,
-            router,
-            reader,
-            peers,
+            path,
             &restore_lock,
         );
 
         Arc::new(History {
-            backups: Backups::new(
-                stores.clone(),
-                cluster,
-                router,
-                &control.surveyor,
-                &archivers,
-            ),
-            changes: ChangeFeed::new(keys.clone(), cluster, reader, &archivers),
-            watchers: Limiter::with_metric("watchers", cluster.limits().watchers),
-            torn_search: TornSearch::new(reader, &past),
+            backups: Backups::new(stores.clone(), path, &control.surveyor, &archivers),
+            changes: ChangeFeed::new(keys.clone(), path, &archivers),
+            watchers: Limiter::with_metric("watchers", path.cluster.limits().watchers),
+            torn_search: TornSearch::new(&path.reader, &past),
             capacity: Capacity::new(),
             archivers,
             cluster_restore,
@@ -118,9 +98,7 @@ impl History {
     pub fn start(&self, path: &RequestPath, tasks: &Tasks) {
         tasks.start(BackupSupervisor::new(
             path.evaluators.rights().keys().clone(),
-            &path.cluster,
-            &path.router,
-            &path.reader,
+            path,
             &self.archivers,
             &self.backups,
         ));

@@ -9,14 +9,13 @@ use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor, LogSegment, LoggedProposal, Manifest};
 use cirrus_proto::v1::SlotRange;
-use cirrus_routing::{ClusterView, ReplicaReader};
+use cirrus_routing::RequestPath;
 
 use crate::backup::archiver::Archivers;
 
 /// One reader's way through the logs.
 pub(crate) struct LogReader {
-    cluster: Arc<ClusterView>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
     archivers: Arc<Archivers>,
     /// Set once the replicas have lacked an entry.
     archived: Option<OpenArchive>,
@@ -47,14 +46,9 @@ pub(crate) fn cursors_after(manifest: &Manifest) -> Vec<LogCursor> {
 }
 
 impl LogReader {
-    pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        reader: &Arc<ReplicaReader>,
-        archivers: &Arc<Archivers>,
-    ) -> Self {
+    pub(crate) fn new(path: &RequestPath, archivers: &Arc<Archivers>) -> Self {
         LogReader {
-            cluster: cluster.clone(),
-            reader: reader.clone(),
+            path: path.clone(),
             archivers: archivers.clone(),
             archived: None,
         }
@@ -74,7 +68,7 @@ impl LogReader {
                 cursors.retain(|cursor| cursor.slots.is_some_and(is_wanted));
                 cursors
             }
-            None => self.reader.log_ends(is_wanted).await?,
+            None => self.path.reader.log_ends(is_wanted).await?,
         };
         let mut start = LogStart {
             cursors,
@@ -98,7 +92,7 @@ impl LogReader {
 
     /// Returns the newest backup before a time, or else the oldest one; `None` if there is none.
     async fn backup_near(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
-        let backups = self.cluster.backups();
+        let backups = self.path.cluster.backups();
         let Some(target) = backups.archive() else {
             return Ok(None);
         };
@@ -109,6 +103,7 @@ impl LogReader {
     /// Moves a cursor back to where a replica's log begins, unless that is later.
     async fn rewind_to_log_start(&self, cursor: &mut LogCursor) -> Result<(), Failure> {
         let answer = self
+            .path
             .reader
             .ask_replicas(cursor.shard_id, Kind::LogStart(Blank {}))
             .await?;
@@ -129,11 +124,11 @@ impl LogReader {
         cursor: &LogCursor,
         since_ms: u64,
     ) -> Result<LogSegment, Failure> {
-        let purged = match self.reader.read_replicas(cursor).await {
+        let purged = match self.path.reader.read_replicas(cursor).await {
             Err(failure) if failure.is_only_purged() => failure,
             other => return other,
         };
-        let Some(target) = self.cluster.backups().archive().cloned() else {
+        let Some(target) = self.path.cluster.backups().archive().cloned() else {
             return Err(Failure {
                 message: format!(
                     "{}, and the cluster has no archive; to keep older changes in future, start \
@@ -197,7 +192,7 @@ impl LogReader {
             }
 
             // A split may take the wanted slots away, so `is_wanted` is asked again and again.
-            let last_index = self.reader.log_end_after(&cursor).await?;
+            let last_index = self.path.reader.log_end_after(&cursor).await?;
             'shard: while cursor.index < last_index && is_wanted(&cursor) {
                 let segment = self.read(&cursor, since_ms).await?;
                 for entry in &segment.entries {
@@ -212,7 +207,10 @@ impl LogReader {
 
                 let replica_is_behind = segment.last_index == segment.after_index;
                 if replica_is_behind {
-                    self.reader.await_log(&cursor, cursor.index + 1).await?;
+                    self.path
+                        .reader
+                        .await_log(&cursor, cursor.index + 1)
+                        .await?;
                 }
             }
 

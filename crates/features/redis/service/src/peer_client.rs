@@ -14,8 +14,8 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::RedisResult;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_evaluator::ReplyReader;
-use cirrus_replication::{Node, Recipient, Replication};
-use cirrus_routing::{ANY_SHARD, ClusterView, PeerClient, ask_all};
+use cirrus_replication::{Node, Recipient};
+use cirrus_routing::{ANY_SHARD, RequestPath, ask_all};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -59,9 +59,7 @@ pub(crate) trait RedisResponder: Send + Sync {
 
 /// Sends and receives the requests.
 pub struct RedisPeers {
-    cluster: Arc<ClusterView>,
-    replication: Arc<Replication>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     reply_reader: Arc<ReplyReader>,
     /// Weak, since the service holds the whole node.
     responder: Mutex<Option<Weak<dyn RedisResponder>>>,
@@ -72,16 +70,9 @@ pub struct RedisPeers {
 
 impl RedisPeers {
     /// The node must also run [`Self::follow_absent_nodes`].
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        replication: &Arc<Replication>,
-        peers: &Arc<PeerClient>,
-        reply_reader: &Arc<ReplyReader>,
-    ) -> Arc<Self> {
+    pub fn new(path: &RequestPath, reply_reader: &Arc<ReplyReader>) -> Arc<Self> {
         Arc::new(RedisPeers {
-            cluster: cluster.clone(),
-            replication: replication.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             reply_reader: reply_reader.clone(),
             responder: Mutex::default(),
             absent: Mutex::default(),
@@ -115,12 +106,18 @@ impl RedisPeers {
         deadline: Instant,
     ) -> Result<RedisResult, Failure> {
         let node_id = request.holder_node_id;
-        if node_id == self.cluster.node_id() {
+        if node_id == self.path.cluster.node_id() {
             return self.reply_reader.serve(request, deadline).await;
         }
 
         // This node's copy of the catalog may lag.
-        let Some(holder) = self.cluster.members().get(&node_id).map(Recipient::from) else {
+        let Some(holder) = self
+            .path
+            .cluster
+            .members()
+            .get(&node_id)
+            .map(Recipient::from)
+        else {
             let message = format!(
                 "the command has run, but the rest of its large reply cannot be fetched from node \
                  {node_id}, which this node does not know; do not blindly repeat a write"
@@ -128,14 +125,18 @@ impl RedisPeers {
             return Err(Failure::new(Reason::NotReady, message));
         };
         let kind = execute_request::Kind::RedisReply(Box::new(request));
-        let answer = self.peers.ask(&holder, ANY_SHARD, kind, deadline).await?;
+        let answer = self
+            .path
+            .peers
+            .ask(&holder, ANY_SHARD, kind, deadline)
+            .await?;
         answer.try_into()
     }
 
     /// Returns how many nodes have a lower id than this one.
     pub fn node_rank(&self) -> u64 {
-        let nodes = self.cluster.snapshot().nodes;
-        nodes.range(..self.cluster.node_id()).count() as u64
+        let nodes = self.path.cluster.snapshot().nodes;
+        nodes.range(..self.path.cluster.node_id()).count() as u64
     }
 
     /// Sends a request to all other nodes at once.
@@ -146,9 +147,9 @@ impl RedisPeers {
     ) -> RedisAnswers {
         let mut others = match absent {
             AbsentNodes::Skip => self.cached_members(),
-            AbsentNodes::Ask => self.cluster.members(),
+            AbsentNodes::Ask => self.path.cluster.members(),
         };
-        let own_node = others.remove(&self.cluster.node_id());
+        let own_node = others.remove(&self.path.cluster.node_id());
         if own_node.is_none() {
             return RedisAnswers::none("this node has not joined its cluster yet");
         }
@@ -165,7 +166,7 @@ impl RedisPeers {
 
     /// Spares each PUBLISH a read of the catalog, but may lack a node that has just joined.
     fn cached_members(&self) -> BTreeMap<u64, Node> {
-        let nodes = self.cluster.snapshot().nodes;
+        let nodes = self.path.cluster.snapshot().nodes;
         nodes
             .iter()
             .map(|(node_id, known)| (*node_id, known.node.clone()))
@@ -206,7 +207,7 @@ impl RedisPeers {
     }
 
     fn has_link(&self, node_id: u64) -> bool {
-        self.replication.can_call(node_id) || self.replication.is_called_by(node_id)
+        self.path.replication.can_call(node_id) || self.path.replication.is_called_by(node_id)
     }
 
     async fn send(
@@ -214,10 +215,10 @@ impl RedisPeers {
         node: &Node,
         request: RedisPeerRequest,
     ) -> Result<RedisPeerResponse, Failure> {
-        let recipient = self.cluster.recipient(node);
+        let recipient = self.path.cluster.recipient(node);
         let kind = execute_request::Kind::Redis(Box::new(request));
         let deadline = Instant::now() + TIMEOUT;
-        let asking = self.peers.ask(&recipient, ANY_SHARD, kind, deadline);
+        let asking = self.path.peers.ask(&recipient, ANY_SHARD, kind, deadline);
         asking.await?.try_into()
     }
 

@@ -1,30 +1,24 @@
 //! Rolls back the canaries whose calls fail on this node.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_routing::Router;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The task that tells the catalog of failing canaries.
 pub(crate) struct CanaryRollback {
-    evaluators: Arc<Evaluators>,
-    router: Arc<Router>,
+    path: RequestPath,
 }
 
 impl CanaryRollback {
     /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(evaluators: &Arc<Evaluators>, router: &Arc<Router>) -> Self {
-        CanaryRollback {
-            evaluators: evaluators.clone(),
-            router: router.clone(),
-        }
+    pub(crate) fn new(path: &RequestPath) -> Self {
+        CanaryRollback { path: path.clone() }
     }
 }
 
@@ -35,7 +29,7 @@ impl Task for CanaryRollback {
     async fn run(&mut self) -> Result<Next, Failure> {
         // If this run fails, the function's next call finds the canary failing again.
         let mut outcome = Ok(Next::Period);
-        for canary in self.evaluators.take_failing_canaries() {
+        for canary in self.path.evaluators.take_failing_canaries() {
             tracing::warn!(
                 library = canary.library,
                 version = canary.canary_version,
@@ -44,6 +38,7 @@ impl Task for CanaryRollback {
             );
             let deadline = Instant::now() + ROLLBACK_TIMEOUT;
             let ended = self
+                .path
                 .router
                 .change_and_propagate(Kind::EndCanary(canary), deadline)
                 .await;

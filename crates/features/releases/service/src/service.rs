@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cirrus_catalog::{CATALOG_SHARD, Committed, releases};
 use cirrus_control_plane::Definitions;
-use cirrus_evaluator::{Evaluators, KillOnDrop};
+use cirrus_evaluator::KillOnDrop;
 use cirrus_gateway::{Gateway, Records};
 use cirrus_limiter::Limiter;
 use cirrus_platform::tasks::Tasks;
@@ -22,7 +22,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Suspect;
 use cirrus_replication::OwnedSnapshot;
-use cirrus_routing::{ClusterView, PeerClient, RequestPath, Router};
+use cirrus_routing::RequestPath;
 use cirrus_security_admin::{AccessControl, Security};
 use cirrus_shadows::Shadows;
 use cirrus_sql_service::{Rollouts, Schemas, SqlService};
@@ -144,14 +144,11 @@ fn parse_checks(numbers: &[i32]) -> Result<Vec<ReleaseCheck>, Failure> {
 pub struct Releases {
     /// Tries releases on live calls.
     pub shadows: Arc<Shadows>,
-    pub(crate) cluster: Arc<ClusterView>,
-    pub(crate) peers: Arc<PeerClient>,
+    pub(crate) path: RequestPath,
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) schemas: Arc<Schemas>,
     pub(crate) running_releases: Limiter,
     pub(crate) running_tests: Limiter,
-    router: Arc<Router>,
-    evaluators: Arc<Evaluators>,
     rollouts: Arc<Rollouts>,
     timers: Arc<Timers>,
     records: Arc<Records>,
@@ -170,14 +167,11 @@ impl Releases {
     ) -> Arc<Self> {
         Arc::new(Releases {
             shadows,
-            cluster: path.cluster.clone(),
-            peers: path.peers.clone(),
+            path: path.clone(),
             definitions: definitions.clone(),
             schemas: sql.schemas.clone(),
             running_releases: Limiter::with_metric("deploys and rollbacks", RELEASES_MAX),
             running_tests: Limiter::with_metric("test runs", 1),
-            router: path.router.clone(),
-            evaluators: path.evaluators.clone(),
             rollouts: sql.rollouts.clone(),
             timers: timers.clone(),
             records: security.records().clone(),
@@ -187,8 +181,8 @@ impl Releases {
 
     /// Starts the tasks that run shadows, and that roll back failing canaries.
     pub fn start(&self, tasks: &Tasks) {
-        self.shadows.start(tasks, self.cluster.now_ms());
-        tasks.start(CanaryRollback::new(&self.evaluators, &self.router));
+        self.shadows.start(tasks, self.path.cluster.now_ms());
+        tasks.start(CanaryRollback::new(&self.path));
     }
 
     /// Registers the methods about projects, and the one that tests a library.
@@ -223,7 +217,7 @@ impl Releases {
             .await
             .map_err(Failure::internal)??;
         Ok(stored.map(|shadow| Shadow {
-            running: shadow.runs_at(self.cluster.now_ms()),
+            running: shadow.runs_at(self.path.cluster.now_ms()),
             ..shadow
         }))
     }
@@ -243,7 +237,8 @@ impl Releases {
                 "must be set to the id of the shadow that should stop",
             ));
         }
-        self.router
+        self.path
+            .router
             .change_catalog(Kind::StopShadow(request), deadline)
             .await?;
         Ok(())
@@ -252,7 +247,7 @@ impl Releases {
     /// Returns the catalog, with all changes that have been committed.
     async fn snapshot(&self, deadline: Instant) -> Result<OwnedSnapshot, Failure> {
         self.records.learn_rights(deadline).await?;
-        let replica = self.evaluators.catalog().replica(CATALOG_SHARD)?;
+        let replica = self.path.evaluators.catalog().replica(CATALOG_SHARD)?;
         Ok(OwnedSnapshot::of(replica.state()))
     }
 
@@ -266,16 +261,16 @@ impl Releases {
         request: &ReleaseRequest,
         deadline: Instant,
     ) -> Result<Preview, Failure> {
-        let limits = self.cluster.limits();
+        let limits = self.path.cluster.limits();
         let command = Command::own(Kind::ChangeRelease(Box::new(request.command.clone())));
         cirrus_kv::validate(&command, &limits)?;
 
         let catalog = self.snapshot(deadline).await?;
         let request = request.clone();
-        let now_ms = self.cluster.now_ms();
-        let sql_limits = *self.cluster.sql_limits();
-        let schema_engine = self.evaluators.catalog().schema_engine().clone();
-        let quarantine = self.evaluators.quarantine().clone();
+        let now_ms = self.path.cluster.now_ms();
+        let sql_limits = *self.path.cluster.sql_limits();
+        let schema_engine = self.path.evaluators.catalog().schema_engine().clone();
+        let quarantine = self.path.evaluators.quarantine().clone();
         let cancellation = KillOnDrop::default();
         let cancelled = cancellation.flag();
 
@@ -433,7 +428,11 @@ impl Releases {
             project.tests.clear();
         }
 
-        let executed = self.router.change_catalog(command.into(), deadline).await?;
+        let executed = self
+            .path
+            .router
+            .change_catalog(command.into(), deadline)
+            .await?;
         let verdict = ReleaseVerdict::try_from(executed.reply.kind)?;
         let is_shadow = verdict.shadow_id != 0;
         let Some(plan) = verdict.approved.as_ref().filter(|_| !is_shadow) else {
@@ -449,7 +448,10 @@ impl Releases {
         {
             self.access.put_into_force(index, deadline).await?;
         } else {
-            self.router.propagate_committed(index, deadline).await?;
+            self.path
+                .router
+                .propagate_committed(index, deadline)
+                .await?;
         }
         Ok(verdict)
     }

@@ -17,12 +17,13 @@ impl Releases {
         deadline: Instant,
     ) -> GetShadowResponse {
         // A verdict is only final if the nodes were asked after their last comparisons.
-        let asked_at_ms = self.cluster.now_ms();
+        let asked_at_ms = self.path.cluster.now_ms();
         let question = execute_request::Kind::ShadowFindings(shadow.id);
         let local = self.shadows.findings(shadow.id);
         let answers = self
+            .path
             .peers
-            .ask_members(self.cluster.members(), &question, ok(local), deadline)
+            .ask_members(self.path.cluster.members(), &question, ok(local), deadline)
             .await;
 
         let mut report = GetShadowResponse::default();

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{Action, AuditLevel, Queued, Resource};
-use cirrus_evaluator::Evaluators;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::{AuditEvent, FollowAuditRequest, FollowAuditResponse};
 use cirrus_proto::{Failure, Reason};
-use cirrus_routing::ClusterView;
+use cirrus_routing::RequestPath;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, broadcast, mpsc};
 
@@ -32,8 +31,7 @@ const MESSAGE_EVENTS_MAX: usize = 500;
 
 /// The audit log of a node.
 pub struct AuditLog {
-    cluster: Arc<ClusterView>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     /// Locked from writing a batch until it is sent, so that a new subscriber gets it only once.
     files: Arc<Mutex<Files>>,
     batches: broadcast::Sender<Arc<[AuditEvent]>>,
@@ -97,8 +95,7 @@ impl AuditLog {
     /// Creates a log in a directory. Administrators' events may take `keep_bytes`, and all others
     /// together as much again.
     pub fn new(
-        cluster: &Arc<ClusterView>,
-        evaluators: &Arc<Evaluators>,
+        path: &RequestPath,
         directory: &Path,
         keep_ms: u64,
         keep_bytes: u64,
@@ -110,8 +107,7 @@ impl AuditLog {
             allowances: Allowances::new(keep_ms, keep_bytes / 2),
         }));
         Arc::new(AuditLog {
-            cluster: cluster.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             files,
             batches: broadcast::channel(BATCHES_KEPT).0,
         })
@@ -121,7 +117,7 @@ impl AuditLog {
     pub async fn run(self: Arc<Self>) {
         let mut has_failed = false;
         for tick in 0..u64::MAX {
-            let is_enforced = self.evaluators.rights().policy().is_enforced();
+            let is_enforced = self.path.evaluators.rights().policy().is_enforced();
             tokio::time::sleep(if is_enforced { TICK } else { IDLE_TICK }).await;
 
             // A failure is logged only once, until events have been written again.
@@ -153,14 +149,14 @@ impl AuditLog {
     /// INTERNAL if a file cannot be written.
     pub async fn flush(&self, prunes: bool) -> Result<bool, Failure> {
         let mut files = self.files.clone().lock_owned().await;
-        let audit = self.evaluators.rights().audit();
-        let now_ms = self.cluster.now_ms();
+        let audit = self.path.evaluators.rights().audit();
+        let now_ms = self.path.cluster.now_ms();
         let mut queued = audit.take(now_ms);
         if queued.is_empty() && !prunes {
             return Ok(false);
         }
         for (_, event) in &mut queued {
-            event.node_id = self.cluster.node_id();
+            event.node_id = self.path.cluster.node_id();
         }
 
         let mut to_write = EventsBySeries::default();
@@ -207,7 +203,7 @@ impl AuditLog {
         request: FollowAuditRequest,
         messages: &mpsc::Sender<Result<FollowAuditResponse, Failure>>,
     ) -> Result<(), Failure> {
-        let rights = self.evaluators.rights();
+        let rights = self.path.evaluators.rights();
         let send = async |events: Vec<AuditEvent>| {
             rights.check_quietly(&rights.policy(), caller, |check| {
                 check(Action::Audit, Resource::Request("Access/FollowAudit"))

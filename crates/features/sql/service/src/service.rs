@@ -58,10 +58,10 @@ impl Capacity {
 impl SqlService {
     /// Builds the parts. `evaluator` must be attached to the path's evaluators.
     pub fn new(path: &RequestPath, evaluator: Arc<SqlFeature>) -> Arc<SqlService> {
-        let databases = Databases::new(&path.cluster, &path.router);
+        let databases = Databases::new(path);
         let schemas = Schemas::new(path, &databases);
         Arc::new(SqlService {
-            rollouts: Rollouts::new(&path.cluster, &path.router, &databases, &schemas),
+            rollouts: Rollouts::new(path, &databases, &schemas),
             streams: DatabaseStreams::new(path, &databases, &evaluator),
             capacity: Capacity::new(path.cluster.sql_limits()),
             open_transactions: SqlTransactions::default(),
@@ -74,12 +74,8 @@ impl SqlService {
 
     /// Starts the background tasks.
     pub fn start(&self, path: &RequestPath, tasks: &Tasks) {
-        tasks.start(RolloutRunner::new(
-            &path.router,
-            &self.databases,
-            &path.replication,
-        ));
-        tasks.start(SchemaCatchUp::new(&path.evaluators, &path.reader));
+        tasks.start(RolloutRunner::new(path, &self.databases));
+        tasks.start(SchemaCatchUp::new(path));
         tasks.spawn(
             "closing erased users' databases",
             self.evaluator.clone().forget_erased_users(),

@@ -22,7 +22,7 @@ use cirrus_proto::v1::{HealthFinding, LiftQuarantineRequest, LiftQuarantineRespo
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_quarantine::{Incidents, Quarantine, Taint, describe};
 use cirrus_replication::{Node, Recipient};
-use cirrus_routing::{Answers, ClusterView, PeerClient, ask_all};
+use cirrus_routing::{Answers, PeerClient, RequestPath, ask_all};
 use futures::future::{BoxFuture, join};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -51,8 +51,7 @@ const RESTART_WINDOW_MS: u64 = 60_000;
 pub struct Backstop {
     quarantine: Arc<Quarantine>,
     file: Arc<QuarantineFile>,
-    cluster: Arc<ClusterView>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     status: Arc<LocalStatus>,
     leases: Arc<StopLeases>,
     postponements: AtomicU64,
@@ -70,8 +69,7 @@ impl Backstop {
     /// Begins to listen for incidents. Without any, it sends and writes nothing.
     pub fn start(
         file: QuarantineFile,
-        cluster: &Arc<ClusterView>,
-        peers: &Arc<PeerClient>,
+        path: &RequestPath,
         status: &Arc<LocalStatus>,
         leases: &Arc<StopLeases>,
         tasks: &Tasks,
@@ -79,8 +77,7 @@ impl Backstop {
         let backstop = Arc::new(Backstop {
             quarantine: file.quarantine.clone(),
             file: Arc::new(file),
-            cluster: cluster.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             status: status.clone(),
             leases: leases.clone(),
             postponements: AtomicU64::new(0),
@@ -134,7 +131,7 @@ impl Backstop {
             .build()
             .map_err(Failure::internal)?;
         runtime.block_on(async {
-            self.store_and_spread(&self.peers.with_own_connections())
+            self.store_and_spread(&self.path.peers.with_own_connections())
                 .await
         })
     }
@@ -155,7 +152,7 @@ impl Backstop {
 
     /// Merges this node's incidents with those of each other node.
     async fn exchange(&self, peers: &PeerClient) -> Answers<PeerState> {
-        let others = self.cluster.other_members();
+        let others = self.path.cluster.other_members();
         ask_all(others, |node| self.exchange_with(peers, node)).await
     }
 
@@ -208,7 +205,7 @@ impl Backstop {
     ) -> BoxFuture<'_, Result<LiftQuarantineResponse, Failure>> {
         Box::pin(async move {
             // This node may have been down when the incident happened.
-            self.exchange(&self.peers).await;
+            self.exchange(&self.path.peers).await;
             let id = &request.incident_id;
             if !self.knows_incident(id) {
                 let problem = format!(
@@ -220,7 +217,7 @@ impl Backstop {
             self.quarantine.change(|incidents| incidents.lift(id));
             self.store().await?;
 
-            let peers = self.exchange(&self.peers).await;
+            let peers = self.exchange(&self.path.peers).await;
             Ok(LiftQuarantineResponse {
                 unreachable_node_ids: peers.failures.into_keys().collect(),
             })
@@ -299,7 +296,7 @@ impl Backstop {
             self.leases.try_acquire().await.ok()?
         };
 
-        let peers = self.exchange(&self.peers).await;
+        let peers = self.exchange(&self.path.peers).await;
         if self.is_any_restarting(&peers) {
             return None;
         }
@@ -318,7 +315,7 @@ impl Backstop {
             peers.failures.contains_key(&node_id)
                 || peers.responses.get(&node_id) == Some(&PeerState::NotReady)
         };
-        let since_ms = self.cluster.now_ms().saturating_sub(RESTART_WINDOW_MS);
+        let since_ms = self.path.cluster.now_ms().saturating_sub(RESTART_WINDOW_MS);
         let incidents = self.quarantine.incidents();
         incidents
             .all()
@@ -345,11 +342,11 @@ impl Task for Gossip {
             .map_err(Failure::internal)?;
 
         let backstop = &self.backstop;
-        let now_ms = backstop.cluster.now_ms();
+        let now_ms = backstop.path.cluster.now_ms();
         backstop
             .quarantine
             .change(|incidents| incidents.expire(now_ms));
-        backstop.store_and_spread(&backstop.peers).await?;
+        backstop.store_and_spread(&backstop.path.peers).await?;
 
         let is_urgent = backstop.quarantine.incidents().active().next().is_some();
         Ok(if is_urgent {

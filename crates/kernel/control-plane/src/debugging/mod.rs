@@ -13,8 +13,8 @@ use cirrus_proto::v1::{
     GetLogFilterResponse, LogFilter, SetLogFilterRequest, SetLogFilterResponse,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::{Recipient, Replication};
-use cirrus_routing::{ClusterView, PeerClient};
+use cirrus_replication::Recipient;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 use crate::status::survey::{Surveyor, no_catalog};
@@ -39,9 +39,7 @@ pub trait Telemetry: Send + Sync {
 
 /// Changes the filters of the nodes' logs, and collects their diagnostics.
 pub struct Debugging {
-    cluster: Arc<ClusterView>,
-    replication: Arc<Replication>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     surveyor: Arc<Surveyor>,
     /// Empty in a simulation.
     telemetry: OnceLock<Arc<dyn Telemetry>>,
@@ -49,16 +47,9 @@ pub struct Debugging {
 
 impl Debugging {
     /// Creates the service. It answers for this node after [`Debugging::attach`].
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        replication: &Arc<Replication>,
-        peers: &Arc<PeerClient>,
-        surveyor: &Arc<Surveyor>,
-    ) -> Self {
+    pub fn new(path: &RequestPath, surveyor: &Arc<Surveyor>) -> Self {
         Debugging {
-            cluster: cluster.clone(),
-            replication: replication.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             surveyor: surveyor.clone(),
             telemetry: OnceLock::new(),
         }
@@ -77,7 +68,11 @@ impl Debugging {
     ) -> Result<GetLogFilterResponse, Failure> {
         if let Some(other) = self.other_node(request.node_id)? {
             let request = GetLogFilterRequest { node_id: RECEIVER };
-            return self.peers.get_log_filter(&other, request, deadline).await;
+            return self
+                .path
+                .peers
+                .get_log_filter(&other, request, deadline)
+                .await;
         }
 
         let filter = self.telemetry()?.log_filter()?;
@@ -94,7 +89,11 @@ impl Debugging {
     ) -> Result<SetLogFilterResponse, Failure> {
         if let Some(other) = self.other_node(request.node_id)? {
             request.node_id = RECEIVER;
-            return self.peers.set_log_filter(&other, request, deadline).await;
+            return self
+                .path
+                .peers
+                .set_log_filter(&other, request, deadline)
+                .await;
         }
 
         let duration = match request.duration_ms {
@@ -117,7 +116,11 @@ impl Debugging {
     ) -> Result<GetDiagnosticsResponse, Failure> {
         if let Some(other) = self.other_node(request.node_id)? {
             let request = GetDiagnosticsRequest { node_id: RECEIVER };
-            return self.peers.get_diagnostics(&other, request, deadline).await;
+            return self
+                .path
+                .peers
+                .get_diagnostics(&other, request, deadline)
+                .await;
         }
 
         let telemetry = self.telemetry()?;
@@ -127,7 +130,7 @@ impl Debugging {
         // The warnings quote the status, so it is redacted first.
         let mut status = self.surveyor.shared_survey().await.merged();
         redaction::redact_status(&mut status);
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         status.add_findings(findings(&status, &layout));
         status.notes = notes(&status);
         response.status = Some(status);
@@ -144,6 +147,7 @@ impl Debugging {
 
     fn events(&self) -> Result<Vec<ClusterEvent>, Failure> {
         let shard = self
+            .path
             .replication
             .shard(CATALOG_SHARD)
             .ok_or_else(no_catalog)?;
@@ -166,17 +170,17 @@ impl Debugging {
 
     /// Returns the node that a request concerns; `None` if that is this one.
     fn other_node(&self, node_id: u64) -> Result<Option<Recipient>, Failure> {
-        let local_id = self.cluster.node_id();
+        let local_id = self.path.cluster.node_id();
         if node_id == RECEIVER || node_id == local_id {
             return Ok(None);
         }
 
-        let Some(node) = self.cluster.members().remove(&node_id) else {
+        let Some(node) = self.path.cluster.members().remove(&node_id) else {
             let problem =
                 format!("the cluster has no node {node_id}; `cirrus status` lists the nodes");
             return Err(Failure::invalid_field("node_id", problem));
         };
-        if !self.replication.can_call(node_id) {
+        if !self.path.replication.can_call(node_id) {
             let text = format!(
                 "node {local_id} does not reach node {node_id}; send the request directly to node \
                  {node_id}, or check `cirrus status`"

@@ -39,12 +39,13 @@ impl Definitions {
     ) -> Result<UploadLibraryResponse, Failure> {
         let source = request.source.clone();
         let answer = self
+            .path
             .router
             .change_and_propagate(request.into(), deadline)
             .await?;
         let mut response = UploadLibraryResponse::try_from(answer)?;
 
-        let quarantine = self.evaluators.quarantine().clone();
+        let quarantine = self.path.evaluators.quarantine().clone();
         let warnings = lint_warnings(quarantine, source, self.linter.library).await;
         response.warnings.extend(warnings);
         Ok(response)
@@ -59,7 +60,8 @@ impl Definitions {
         request: LintLibraryRequest,
         deadline: Instant,
     ) -> Result<LintLibraryResponse, Failure> {
-        self.cluster
+        self.path
+            .cluster
             .limits()
             .check_source("source", &request.source)?;
 
@@ -68,7 +70,7 @@ impl Definitions {
         } else {
             self.linter.library
         };
-        let quarantine = self.evaluators.quarantine().clone();
+        let quarantine = self.path.evaluators.quarantine().clone();
         let linting = lint_warnings(quarantine, request.source, lint);
         match tokio::time::timeout_at(deadline, linting).await {
             Ok(warnings) => Ok(LintLibraryResponse { warnings }),
@@ -89,7 +91,8 @@ impl Definitions {
         request: GetLibraryRequest,
         deadline: Instant,
     ) -> Result<GetLibraryResponse, Failure> {
-        self.router
+        self.path
+            .router
             .ask_catalog(request.into(), deadline)
             .await?
             .try_into()

@@ -7,9 +7,8 @@ mod schedules;
 
 use std::sync::Arc;
 
-use cirrus_evaluator::Evaluators;
 use cirrus_proto::v1::LintWarning;
-use cirrus_routing::{ClusterView, RequestPath, Router};
+use cirrus_routing::RequestPath;
 
 /// Finds probable mistakes in a Lua source.
 #[derive(Clone, Copy)]
@@ -22,18 +21,14 @@ pub struct Linter {
 
 /// Serves the requests about libraries and schedules.
 pub struct Definitions {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     linter: Linter,
 }
 
 impl Definitions {
     pub(crate) fn new(path: &RequestPath, linter: Linter) -> Arc<Self> {
         Arc::new(Definitions {
-            cluster: path.cluster.clone(),
-            router: path.router.clone(),
-            evaluators: path.evaluators.clone(),
+            path: path.clone(),
             linter,
         })
     }

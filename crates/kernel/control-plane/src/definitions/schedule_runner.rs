@@ -23,8 +23,8 @@ use cirrus_proto::internal::v1::{Command, RunSchedule, ScheduleTurn, reply};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Schedule, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::{Replication, Shard};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_replication::Shard;
+use cirrus_routing::RequestPath;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
@@ -45,9 +45,7 @@ const KEEP_FORGOTTEN: Duration = Duration::from_secs(5);
 
 /// The task that runs the due schedules of the shards that this node leads.
 pub(crate) struct ScheduleRunner {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     known: KnownSchedules,
     /// When each schedule is checked next, by the schedule's id.
     checks: HashMap<u64, Instant>,
@@ -145,16 +143,10 @@ impl Task for ScheduleRunner {
 
 impl ScheduleRunner {
     /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-    ) -> Self {
+    pub(crate) fn new(path: &RequestPath) -> Self {
         schedule_metrics::describe();
         ScheduleRunner {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             known: KnownSchedules::default(),
             checks: HashMap::new(),
             jobs: JoinSet::new(),
@@ -168,13 +160,13 @@ impl ScheduleRunner {
 
     /// Reads the schedules again if the catalog or the shard map has changed.
     fn refresh(&mut self) -> Result<(), Failure> {
-        let Some(replica) = self.replication.shard(CATALOG_SHARD) else {
+        let Some(replica) = self.path.replication.shard(CATALOG_SHARD) else {
             return Ok(());
         };
         // Read the index first, so that the next refresh notices entries that are applied in the
         // meantime.
         let applied_next = replica.applied_next();
-        let shard_count = self.router.shard_count();
+        let shard_count = self.path.router.shard_count();
         let is_unchanged =
             applied_next == self.known.applied_next && shard_count == self.known.shard_count;
         let has_shard_map = shard_count > 0;
@@ -184,7 +176,7 @@ impl ScheduleRunner {
 
         let mut by_shard: BTreeMap<u32, Vec<Arc<Schedule>>> = BTreeMap::new();
         for schedule in catalog::schedules(&replica.view())? {
-            let shard_id = self.router.shard_of(&schedule.key)?;
+            let shard_id = self.path.router.shard_of(&schedule.key)?;
             let in_shard = by_shard.entry(shard_id).or_default();
             in_shard.push(Arc::new(schedule));
         }
@@ -215,12 +207,12 @@ impl ScheduleRunner {
         let mut wake_at = now + Self::CADENCE.period();
         // Run nothing during a restore. It loads the progress of schedules before the schedules,
         // and these before other definitions.
-        if self.cluster.check_not_restoring(None).is_err() {
+        if self.path.cluster.check_not_restoring(None).is_err() {
             self.swept.clear();
             return wake_at;
         }
 
-        for (shard_id, shard) in self.replication.led_data_shards() {
+        for (shard_id, shard) in self.path.replication.led_data_shards() {
             let mut due = Vec::new();
             for schedule in self.known.in_shard(shard_id) {
                 if self.running.contains(&schedule.id) {

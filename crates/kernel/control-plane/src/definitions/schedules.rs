@@ -41,7 +41,11 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<DeleteScheduleResponse, Failure> {
         let name = request.name.clone();
-        let executed = self.router.change_catalog(request.into(), deadline).await?;
+        let executed = self
+            .path
+            .router
+            .change_catalog(request.into(), deadline)
+            .await?;
         let response = DeleteScheduleResponse::try_from(executed.reply.kind)?;
 
         let deleted = response.schedule.as_ref();
@@ -67,11 +71,11 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<Option<StoredScheduleProgress>, Failure> {
         let Some(schedule) = deleted else {
-            self.router.propagate(catalog_index, deadline).await?;
+            self.path.router.propagate(catalog_index, deadline).await?;
             return Ok(None);
         };
 
-        let shard_id = self.router.shard_of(&schedule.key)?;
+        let shard_id = self.path.router.shard_of(&schedule.key)?;
         let turn = RunSchedule {
             name,
             catalog_index,
@@ -82,7 +86,8 @@ impl Definitions {
 
         let may_forward = true;
         let send = || {
-            self.router
+            self.path
+                .router
                 .command(shard_id, command.clone(), deadline, may_forward)
         };
         // NOT_READY means that the leader's catalog does not have the change yet.
@@ -105,11 +110,12 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<ListSchedulesResponse, Failure> {
         let ScheduleList { schedules } = self
+            .path
             .router
             .ask_catalog(request.into(), deadline)
             .await?
             .try_into()?;
-        let map = self.router.shard_map()?;
+        let map = self.path.router.shard_map()?;
 
         let mut response = ListSchedulesResponse::default();
         let mut progress_by_shard: BTreeMap<u32, ScheduleProgressResult> = BTreeMap::new();
@@ -119,7 +125,7 @@ impl Definitions {
                     progress_by_shard.insert(shard_id, progress);
                 }
                 // A shard was split in the meantime, so begin again.
-                Err(failure) if self.router.has_newer_map(&map, &failure) => {
+                Err(failure) if self.path.router.has_newer_map(&map, &failure) => {
                     return Box::pin(self.list_schedules(ListSchedulesRequest {}, deadline)).await;
                 }
                 Err(failure) => {
@@ -159,7 +165,7 @@ impl Definitions {
 
         let stored = reported.progress.remove(&schedule.name);
         let progress = schedules::of_schedule(stored, &schedule);
-        let next = schedules::next(&schedule, progress.as_ref(), self.cluster.now_ms()).tick();
+        let next = schedules::next(&schedule, progress.as_ref(), self.path.cluster.now_ms()).tick();
         ScheduleStatus {
             schedule: Some(schedule),
             shard_id,
@@ -193,7 +199,11 @@ impl Definitions {
                 // A shard without a leader must not use up all the time until the deadline.
                 let half_time = deadline.saturating_duration_since(Instant::now()) / 2;
                 let until = Instant::now() + half_time.min(SHARD_TIMEOUT);
-                let answer = self.router.ask_shard(shard_id, query.into(), until).await;
+                let answer = self
+                    .path
+                    .router
+                    .ask_shard(shard_id, query.into(), until)
+                    .await;
                 (shard_id, answer.and_then(ScheduleProgressResult::try_from))
             });
         }

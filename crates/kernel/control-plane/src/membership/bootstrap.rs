@@ -42,11 +42,12 @@ impl Membership {
         if identity.cluster_id.is_empty() {
             return Ok(());
         }
-        self.cluster
+        self.path
+            .cluster
             .belong(&identity.cluster_id, identity.shard_count);
 
-        let shard_ids = self.replication.stored_shards().into_iter();
-        let starts = shard_ids.map(|shard_id| self.replication.start_shard(shard_id));
+        let shard_ids = self.path.replication.stored_shards().into_iter();
+        let starts = shard_ids.map(|shard_id| self.path.replication.start_shard(shard_id));
         futures::stream::iter(starts)
             .buffer_unordered(OPENED_AT_ONCE)
             .try_for_each(|_| async { Ok(()) })
@@ -59,7 +60,7 @@ impl Membership {
         }
         tracing::info!(
             cluster = identity.cluster_id,
-            starts = self.replication.node().starts,
+            starts = self.path.replication.node().starts,
             "resumed"
         );
         if self.config.expected_nodes > 1 && !self.config.needs_tls {
@@ -86,17 +87,17 @@ impl Membership {
     async fn attempt(self: &Arc<Self>) -> Result<(), Failure> {
         let config = &self.config;
         if config.join.is_empty() {
-            let nodes = vec![self.replication.node().clone()];
+            let nodes = vec![self.path.replication.node().clone()];
             let founding = self.founding(nodes, config.founding_level)?;
             return self.adopt(founding).await;
         }
 
         let request = GreetRequest {
-            from: Some(self.replication.greeting()),
+            from: Some(self.path.replication.greeting()),
             expected_nodes: config.expected_nodes,
             founding: None,
         };
-        let found = Discovery::ask(&self.peers, &config.join, request).await;
+        let found = Discovery::ask(&self.path.peers, &config.join, request).await;
         if found.cluster_id(config.encrypts)?.is_none() {
             return self.found_with(&found).await;
         }
@@ -118,11 +119,12 @@ impl Membership {
     /// Checks that some member reports a supported feature level. Members of an older version would
     /// admit this node at any level, and a member that is still catching up may report an old one.
     async fn check_cluster_level(&self, found: &Discovery) -> Result<(), Failure> {
-        let own_id = self.cluster.node_id();
+        let own_id = self.path.cluster.node_id();
         let mut last_failure =
             waiting("waiting for a node that has the catalog (the cluster's metadata)".to_owned());
         for address in found.members() {
             match self
+                .path
                 .peers
                 .feature_level_at(address, own_id, GREET_TIMEOUT)
                 .await
@@ -145,7 +147,7 @@ impl Membership {
         let expected = self.config.expected_nodes;
         check_all_expect(found, expected)?;
 
-        let local = self.replication.node();
+        let local = self.path.replication.node();
         let nodes = found.nodes(local)?;
         let ids: Vec<u64> = nodes.iter().map(|node| node.node_id).collect();
         // The other nodes get this list in answers to their greetings, and compare it with theirs.
@@ -182,9 +184,14 @@ impl Membership {
         );
         for address in addresses {
             let request = JoinRequest {
-                from: Some(self.replication.greeting()),
+                from: Some(self.path.replication.greeting()),
             };
-            match self.peers.join(address, request, COMMAND_TIMEOUT).await {
+            match self
+                .path
+                .peers
+                .join(address, request, COMMAND_TIMEOUT)
+                .await
+            {
                 Ok(joined) => return Ok(joined),
                 Err(_) if last_failure.reason == Reason::NodeConflict => {}
                 Err(failure) => last_failure = failure,
@@ -197,7 +204,7 @@ impl Membership {
     /// meantime.
     async fn enter_cluster(self: &Arc<Self>, joined: JoinResponse) -> Result<(), Failure> {
         let identity = self.identity.lock().await;
-        if self.cluster.info().is_some() {
+        if self.path.cluster.info().is_some() {
             return Ok(());
         }
         let JoinResponse {
@@ -207,7 +214,7 @@ impl Membership {
         identity.store_cluster(&cluster_id, shard_count, None)?;
         // The catalog's leader then finds this node in the catalog and sends it entries, which
         // starts its replica.
-        self.cluster.belong(&cluster_id, shard_count);
+        self.path.cluster.belong(&cluster_id, shard_count);
         tracing::info!(cluster = cluster_id, "joined a cluster");
         Ok(())
     }
@@ -217,14 +224,14 @@ impl Membership {
     /// find each other.
     async fn register_start(&self) -> Result<(), Failure> {
         let request = GreetRequest {
-            from: Some(self.replication.greeting()),
+            from: Some(self.path.replication.greeting()),
             expected_nodes: 0,
             founding: None,
         };
-        let found = Discovery::ask(&self.peers, &self.config.join, request).await;
+        let found = Discovery::ask(&self.path.peers, &self.config.join, request).await;
 
-        let local = self.replication.node();
-        let members = self.cluster.members();
+        let local = self.path.replication.node();
+        let members = self.path.cluster.members();
         let mut addresses = Vec::new();
         for member in members.values() {
             if member.node_id != local.node_id {
@@ -247,7 +254,7 @@ impl Membership {
     /// Warns if `--join` names nodes of another cluster. The only node of a cluster is ready
     /// without them, so its operator could believe that it has joined them.
     fn warn_of_other_clusters(&self, found: &Discovery) -> Result<(), Failure> {
-        let own_cluster = self.cluster.require_info()?;
+        let own_cluster = self.path.cluster.require_info()?;
         for address in found.members_of_other_clusters(&own_cluster.cluster_id) {
             tracing::warn!(
                 "the node at {address} belongs to another cluster than this node's data, and \
@@ -340,7 +347,7 @@ impl Task for Joining {
     const CADENCE: Cadence = Cadence::every_ms(100).at_once();
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        if self.membership.cluster.info().is_some() {
+        if self.membership.path.cluster.info().is_some() {
             return Ok(Next::Done);
         }
         let Err(failure) = self.membership.attempt().await else {
@@ -353,7 +360,7 @@ impl Task for Joining {
                 reason = failure.message,
                 "giving up joining the cluster; fix the cause, and restart this node"
             );
-            self.membership.cluster.set_waits_for(format!(
+            self.membership.path.cluster.set_waits_for(format!(
                 "{}. This node does not try to join again until it is restarted",
                 failure.message
             ));
@@ -367,6 +374,7 @@ impl Task for Joining {
         if has_changed && let Some(failure) = failure {
             tracing::warn!(reason = failure.message, "not in a cluster yet");
             self.membership
+                .path
                 .cluster
                 .set_waits_for(failure.message.clone());
         }

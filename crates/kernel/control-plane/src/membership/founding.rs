@@ -93,19 +93,19 @@ impl Membership {
     /// Takes part in creating a cluster. Does nothing if this node already belongs to that cluster.
     pub(super) async fn adopt(self: &Arc<Self>, founding: Founding) -> Result<(), Failure> {
         let identity = self.identity.lock().await;
-        if let Some(membership) = self.cluster.info() {
+        if let Some(membership) = self.path.cluster.info() {
             if membership.cluster_id == founding.cluster_id {
                 return Ok(());
             }
             return Err(conflict(format!(
                 "node {} belongs to cluster {} already, and cannot be part of a new cluster; \
                  remove the node from --join",
-                self.cluster.node_id(),
+                self.path.cluster.node_id(),
                 membership.cluster_id
             )));
         }
 
-        let local = self.replication.node();
+        let local = self.path.replication.node();
         let is_founder = founders(&founding)?
             .iter()
             .any(|founder| has_same_data(founder, local));
@@ -134,7 +134,8 @@ impl Membership {
         {
             tracing::warn!("{warning}");
         }
-        self.cluster
+        self.path
+            .cluster
             .belong(&founding.cluster_id, founding.shard_count);
 
         // Do the rest in the background, since the caller may not wait long enough for this node's
@@ -145,7 +146,7 @@ impl Membership {
 
     /// Creates this node's first replicas, except for those that already exist.
     async fn begin_replicas(&self, founders: &[Node], shard_count: u32) -> Result<(), Failure> {
-        let stored = self.replication.stored_shards();
+        let stored = self.path.replication.stored_shards();
         let missing = (CATALOG_SHARD..=shard_count).filter(|shard_id| !stored.contains(shard_id));
         let creations = missing.map(|shard_id| self.begin_first_replica(founders, shard_id));
 
@@ -161,17 +162,17 @@ impl Membership {
     async fn begin_first_replica(&self, founders: &[Node], shard_id: u32) -> Result<(), Failure> {
         let position = holders(founders, shard_id)
             .iter()
-            .position(|holder| holder.node_id == self.cluster.node_id());
+            .position(|holder| holder.node_id == self.path.cluster.node_id());
         if let Some(nth) = position {
             let wanted = WantedReplica::founding(shard_id, nth);
-            self.replication.begin_replica(wanted).await?;
+            self.path.replication.begin_replica(wanted).await?;
         }
         Ok(())
     }
 
     /// Whether the catalog describes the cluster, and every group on this node has a leader.
     fn is_created(&self) -> bool {
-        let Some(replica) = self.replication.shard(CATALOG_SHARD) else {
+        let Some(replica) = self.path.replication.shard(CATALOG_SHARD) else {
             return false;
         };
         let is_described = matches!(catalog::cluster(&replica.view()), Ok(Some(_)));
@@ -179,7 +180,7 @@ impl Membership {
             return false;
         }
 
-        let shards = self.replication.shards();
+        let shards = self.path.replication.shards();
         shards
             .values()
             .all(|shard| shard.leader().borrow().leader.is_some())
@@ -193,7 +194,7 @@ impl Membership {
         self.begin_replicas(&founders, founding.shard_count).await?;
 
         let mut others = founders.clone();
-        others.retain(|other| other.node_id != self.cluster.node_id());
+        others.retain(|other| other.node_id != self.path.cluster.node_id());
         self.invite(&others, founding).await;
         while began.elapsed() < LINKS_TIMEOUT && !self.connect_to_all(&others) {
             tokio::time::sleep(LINKS_CHECK_INTERVAL).await;
@@ -201,11 +202,12 @@ impl Membership {
 
         // A shard that was split off has its members already, even if its replica here is still
         // empty.
-        let mut shards = self.replication.shards();
+        let mut shards = self.path.replication.shards();
         shards.retain(|shard_id, _| *shard_id <= founding.shard_count);
         for (shard_id, shard) in shards {
             let holders = holders(&founders, shard_id);
-            let is_responsible = responsible_id(holders, shard_id) == Some(self.cluster.node_id());
+            let is_responsible =
+                responsible_id(holders, shard_id) == Some(self.path.cluster.node_id());
             if is_responsible || began.elapsed() > TAKE_OVER_DELAY {
                 shard.initialize(holders).await?;
             }
@@ -221,11 +223,15 @@ impl Membership {
         let mut greetings = Vec::new();
         for other in others {
             let request = GreetRequest {
-                from: Some(self.replication.greeting()),
+                from: Some(self.path.replication.greeting()),
                 expected_nodes: self.config.expected_nodes,
                 founding: Some(founding.clone()),
             };
-            greetings.push(self.peers.greet(&other.address, request, GREET_TIMEOUT));
+            greetings.push(
+                self.path
+                    .peers
+                    .greet(&other.address, request, GREET_TIMEOUT),
+            );
         }
 
         for answer in futures::future::join_all(greetings).await {
@@ -238,7 +244,7 @@ impl Membership {
     /// Opens the links to these nodes, up to the first that does not work yet. Returns whether all
     /// of them work.
     fn connect_to_all(&self, nodes: &[Node]) -> bool {
-        nodes.iter().all(|node| self.replication.connect(node))
+        nodes.iter().all(|node| self.path.replication.connect(node))
     }
 
     /// Starts the background task that finishes creating the cluster.

@@ -27,7 +27,7 @@ impl Membership {
         self: &Arc<Self>,
         request: InitClusterRequest,
     ) -> Result<InitClusterResponse, Failure> {
-        if let Some(cluster) = self.cluster.info() {
+        if let Some(cluster) = self.path.cluster.info() {
             return Ok(existing_cluster(&cluster.cluster_id));
         }
         check_founders(&request.founders)
@@ -46,7 +46,8 @@ impl Membership {
                 addresses.push(address.clone());
             }
         }
-        let mut found = Discovery::ask(&self.peers, &addresses, self.init_greeting(None)).await;
+        let mut found =
+            Discovery::ask(&self.path.peers, &addresses, self.init_greeting(None)).await;
         if let Some(cluster_id) = found.cluster_id(self.config.encrypts)? {
             return Ok(existing_cluster(cluster_id));
         }
@@ -72,7 +73,7 @@ impl Membership {
 
     fn init_greeting(&self, founding: Option<Founding>) -> GreetRequest {
         GreetRequest {
-            from: Some(self.replication.greeting()),
+            from: Some(self.path.replication.greeting()),
             expected_nodes: 0,
             founding,
         }
@@ -81,7 +82,7 @@ impl Membership {
     /// Returns the founders with this node, in the order of their ids. Fails unless all have
     /// answered, and accept a cluster of that size.
     fn willing_founders(&self, found: &Discovery) -> Result<Vec<Node>, Failure> {
-        let local = self.replication.node();
+        let local = self.path.replication.node();
         let silent = found.silent();
         if !silent.is_empty() {
             let text = format!(
@@ -115,11 +116,12 @@ impl Membership {
         founder: &Node,
         founding: Founding,
     ) -> Result<(), Failure> {
-        if founder.node_id == self.replication.node().node_id {
+        if founder.node_id == self.path.replication.node().node_id {
             return self.adopt(founding).await;
         }
         let request = self.init_greeting(Some(founding));
-        self.peers
+        self.path
+            .peers
             .greet(&founder.address, request, COMMAND_TIMEOUT)
             .await?;
         Ok(())

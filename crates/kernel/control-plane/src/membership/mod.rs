@@ -15,8 +15,7 @@ use std::sync::Arc;
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::internal::v1::{GreetRequest, GreetResponse, Greeting};
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::Replication;
-use cirrus_routing::{ClusterView, PeerClient};
+use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 
 use self::registrar::Registrar;
@@ -53,9 +52,7 @@ pub struct MembershipConfig {
 /// This node's way into a cluster: it returns to its own, creates a new one, or joins one.
 pub struct Membership {
     config: MembershipConfig,
-    cluster: Arc<ClusterView>,
-    replication: Arc<Replication>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     identity: Arc<IdentityFile>,
     registrar: Arc<Registrar>,
     tasks: Arc<Tasks>,
@@ -68,18 +65,14 @@ impl Membership {
     /// Creates the membership of a node that has not yet entered its cluster.
     pub fn new(
         config: MembershipConfig,
-        cluster: &Arc<ClusterView>,
-        replication: &Arc<Replication>,
-        peers: &Arc<PeerClient>,
+        path: &RequestPath,
         identity: &Arc<IdentityFile>,
         registrar: &Arc<Registrar>,
         tasks: &Arc<Tasks>,
     ) -> Arc<Self> {
         Arc::new(Membership {
             config,
-            cluster: cluster.clone(),
-            replication: replication.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             identity: identity.clone(),
             registrar: registrar.clone(),
             tasks: tasks.clone(),
@@ -96,11 +89,11 @@ impl Membership {
     pub async fn greet(self: &Arc<Self>, request: GreetRequest) -> Result<GreetResponse, Failure> {
         if let Some(founding) = request.founding {
             let is_expected = may_found(self.config.expected_nodes, founding.nodes.len());
-            if !is_expected && self.cluster.info().is_none() {
+            if !is_expected && self.path.cluster.info().is_none() {
                 let text = format!(
                     "node {} was started with an --expect that does not match the size of the new \
                      cluster; restart that node with the correct number, or without --expect",
-                    self.cluster.node_id()
+                    self.path.cluster.node_id()
                 );
                 return Err(Failure::new(Reason::NodeConflict, text));
             }
@@ -110,10 +103,10 @@ impl Membership {
         }
 
         Ok(GreetResponse {
-            from: Some(self.replication.greeting()),
+            from: Some(self.path.replication.greeting()),
             expected_nodes: self.config.expected_nodes,
             found_node_ids: self.found_nodes.lock().clone(),
-            linked_node_ids: self.replication.linked_nodes(),
+            linked_node_ids: self.path.replication.linked_nodes(),
             encrypts: self.config.encrypts,
         })
     }
@@ -123,8 +116,8 @@ impl Membership {
         // The greeting may come from this node itself, since its `--join` may contain its own
         // address.
         let sender = greeting.node.as_ref();
-        let is_other_node = sender.is_some_and(|node| node.node_id != self.cluster.node_id());
-        let cluster = self.cluster.info();
+        let is_other_node = sender.is_some_and(|node| node.node_id != self.path.cluster.node_id());
+        let cluster = self.path.cluster.info();
         let is_same_cluster = cluster.is_some_and(|info| info.cluster_id == greeting.cluster_id);
         if !is_other_node || !is_same_cluster {
             return;
@@ -132,7 +125,7 @@ impl Membership {
 
         // Only log a refusal, and answer anyway. A greeting just reports an address; nodes check
         // each other's identity when they open links.
-        if let Err(failure) = self.replication.admit(greeting) {
+        if let Err(failure) = self.path.replication.admit(greeting) {
             tracing::warn!(why = failure.message, "refused another node's handshake");
         }
     }

@@ -13,8 +13,8 @@ use cirrus_proto::internal::v1::{
     Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, MemberNode, RegisterNode,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::{Node, Replication, knows_of_other_nodes};
-use cirrus_routing::{ClusterView, PeerClient, Router, ask_all};
+use cirrus_replication::{Node, knows_of_other_nodes};
+use cirrus_routing::{RequestPath, ask_all};
 use tokio::time::Instant;
 
 use crate::identity;
@@ -33,10 +33,7 @@ pub(super) const GREET_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Admits other nodes to the cluster.
 pub struct Registrar {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     surveyor: Arc<Surveyor>,
     /// Whether this node's command line creates a cluster whenever the data directory is empty.
     would_found_alone: bool,
@@ -44,19 +41,9 @@ pub struct Registrar {
 
 impl Registrar {
     /// Creates the service that joining nodes talk to.
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-        peers: &Arc<PeerClient>,
-        surveyor: &Arc<Surveyor>,
-        would_found_alone: bool,
-    ) -> Arc<Self> {
+    pub fn new(path: &RequestPath, surveyor: &Arc<Surveyor>, would_found_alone: bool) -> Arc<Self> {
         Arc::new(Registrar {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             surveyor: surveyor.clone(),
             would_found_alone,
         })
@@ -67,7 +54,7 @@ impl Registrar {
     /// A node that would found a cluster alone must stay alone. Otherwise, after a start without
     /// its disk, it would answer this cluster's clients from a second, empty cluster.
     pub(crate) fn check_may_grow(&self, new_address: &str) -> Result<(), String> {
-        let local = self.replication.node();
+        let local = self.path.replication.node();
         check_can_reach(new_address, local)?;
         if self.would_found_alone {
             return Err(format!(
@@ -81,8 +68,8 @@ impl Registrar {
     /// Checks that a node that would found a cluster alone has not been started on the data of a
     /// larger cluster, for the reason that [`Self::check_may_grow`] gives.
     pub(super) fn check_may_resume(&self) -> Result<(), Failure> {
-        if self.would_found_alone && !self.cluster.other_members().is_empty() {
-            return Err(conflict(second_cluster_risk(self.cluster.node_id())));
+        if self.would_found_alone && !self.path.cluster.other_members().is_empty() {
+            return Err(conflict(second_cluster_risk(self.path.cluster.node_id())));
         }
         Ok(())
     }
@@ -94,7 +81,7 @@ impl Registrar {
     /// NODE_CONFLICT if the id is in use elsewhere, the node belongs to another cluster, or the
     /// two nodes cannot reach each other; those of a catalog command.
     pub async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Failure> {
-        let membership = self.cluster.require_info()?;
+        let membership = self.path.cluster.require_info()?;
         let greeting = request.from.unwrap_or_default();
         let has_cluster = !greeting.cluster_id.is_empty();
         if has_cluster && greeting.cluster_id != membership.cluster_id {
@@ -106,16 +93,24 @@ impl Registrar {
         }
 
         let joining = parse_node(greeting.node.clone())?;
-        let is_this_node = joining.node_id == self.cluster.node_id();
-        if !is_this_node && !self.cluster.known_nodes().contains_key(&joining.node_id) {
+        let is_this_node = joining.node_id == self.path.cluster.node_id();
+        if !is_this_node
+            && !self
+                .path
+                .cluster
+                .known_nodes()
+                .contains_key(&joining.node_id)
+        {
             self.check_may_grow(&joining.address).map_err(conflict)?;
         }
-        self.replication.check_may_take_part(&joining, &greeting)?;
+        self.path
+            .replication
+            .check_may_take_part(&joining, &greeting)?;
         self.check_registration(&joining).await?;
 
         let is_returning_peer = has_cluster && !is_this_node;
         if is_returning_peer {
-            self.replication.admit(&greeting)?;
+            self.path.replication.admit(&greeting)?;
         }
         self.register(joining).await?;
         Ok(JoinResponse {
@@ -134,7 +129,7 @@ impl Registrar {
 
         // The joining node may be this one, since the catalog's leader registers its own start
         // through another node.
-        if joining != self.replication.node() {
+        if joining != self.path.replication.node() {
             for holder in &holders {
                 if holder != joining {
                     self.check_has_ended(holder, joining).await?;
@@ -153,9 +148,9 @@ impl Registrar {
     /// Returns the nodes that are known to use an id: this node, the one that is registered in the
     /// catalog, both or neither.
     fn holders_of(&self, node_id: u64) -> Vec<Node> {
-        let mut holders = vec![self.replication.node().clone()];
+        let mut holders = vec![self.path.replication.node().clone()];
         // Use the registered address. The latest known one may come from the joining node itself.
-        if let Some(registered) = self.cluster.known_nodes().remove(&node_id) {
+        if let Some(registered) = self.path.cluster.known_nodes().remove(&node_id) {
             holders.push(registered.node);
         }
         holders.retain(|holder| holder.node_id == node_id);
@@ -192,7 +187,7 @@ impl Registrar {
     /// Whether the holder of an id is this node, or answers at its address. The joining node does
     /// not count, since it may have the same address.
     async fn holder_answers(&self, holder: &Node, joining: &Node) -> bool {
-        if holder.node_id == self.cluster.node_id() {
+        if holder.node_id == self.path.cluster.node_id() {
             return true;
         }
         let reached = self.greet_at(&holder.address).await;
@@ -244,19 +239,19 @@ impl Registrar {
 
     async fn ask_who(&self, address: &str) -> Result<GreetResponse, Failure> {
         let request = GreetRequest {
-            from: Some(self.replication.greeting()),
+            from: Some(self.path.replication.greeting()),
             expected_nodes: 0,
             founding: None,
         };
-        self.peers.greet(address, request, GREET_TIMEOUT).await
+        self.path.peers.greet(address, request, GREET_TIMEOUT).await
     }
 
     /// Whether any node of the cluster has a link to `node_id`.
     async fn is_linked_anywhere(&self, node_id: u64) -> bool {
-        if self.replication.is_connected(node_id) {
+        if self.path.replication.is_connected(node_id) {
             return true;
         }
-        let mut others = self.cluster.other_members();
+        let mut others = self.path.cluster.other_members();
         others.remove(&node_id);
         let answers = ask_all(
             others,
@@ -275,7 +270,8 @@ impl Registrar {
         });
         let deadline = Instant::now() + COMMAND_TIMEOUT;
         let may_forward = true;
-        self.router
+        self.path
+            .router
             .command(CATALOG_SHARD, Command::own(command), deadline, may_forward)
             .await?;
         Ok(())

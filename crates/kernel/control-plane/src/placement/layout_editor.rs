@@ -13,8 +13,7 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ChangeLayout, Command, StoredLayout};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::Replication;
-use cirrus_routing::{ClusterView, Router};
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 use super::nodes::{EXPECTED_NODES_MAX, check_address};
@@ -58,9 +57,7 @@ pub(crate) enum Forwarding {
 
 /// The only way in which this node changes the layout.
 pub struct LayoutEditor {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     surveyor: Arc<Surveyor>,
     watcher: Arc<CatalogWatcher>,
     /// Locked while a plan is computed for a request, so that such requests use at most one
@@ -71,16 +68,12 @@ pub struct LayoutEditor {
 impl LayoutEditor {
     /// Creates an editor that sends its changes to the catalog's leader.
     pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
+        path: &RequestPath,
         surveyor: &Arc<Surveyor>,
         watcher: &Arc<CatalogWatcher>,
     ) -> Arc<Self> {
         Arc::new(LayoutEditor {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             surveyor: surveyor.clone(),
             watcher: watcher.clone(),
             forecasting: Arc::default(),
@@ -94,7 +87,7 @@ impl LayoutEditor {
     ) -> Result<(), Failure> {
         let events = vec![format!("the feature level has risen to {feature_level}")];
         let change = ChangeLayout {
-            layout: Some((*self.cluster.layout()).clone()),
+            layout: Some((*self.path.cluster.layout()).clone()),
             events,
             feature_level,
         };
@@ -127,7 +120,8 @@ impl LayoutEditor {
         let events = change.events.clone();
         let command = Command::own(Kind::ChangeLayout(Box::new(change)));
         let may_forward = forwarding == Forwarding::Allowed;
-        self.router
+        self.path
+            .router
             .command(CATALOG_SHARD, command, deadline, may_forward)
             .await?;
 
@@ -141,9 +135,9 @@ impl LayoutEditor {
     /// move replicas and complete removals, since it acts on what the shards' leaders have reported
     /// to it.
     pub(crate) fn check_forwarded_change(&self, change: &ChangeLayout) -> Result<(), Failure> {
-        let replica = self.replication.shard(CATALOG_SHARD);
+        let replica = self.path.replication.shard(CATALOG_SHARD);
         let Some(replica) = replica.filter(|replica| replica.leads()) else {
-            return Err(self.router.elsewhere(CATALOG_SHARD));
+            return Err(self.path.router.elsewhere(CATALOG_SHARD));
         };
         let before = catalog::layout(&replica.view())?;
 
@@ -184,7 +178,7 @@ impl LayoutEditor {
         let mut retries = RETRY.start_until(deadline);
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
-            let before = self.cluster.layout();
+            let before = self.path.cluster.layout();
             let mut draft = Draft::new((*before).clone(), survey.observed());
             let change = change.clone();
 
@@ -227,13 +221,14 @@ impl LayoutEditor {
         change: impl FnOnce(&mut Draft),
     ) -> Result<(), Failure> {
         let catalog = self
+            .path
             .replication
             .shard(CATALOG_SHARD)
-            .ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?;
+            .ok_or_else(|| self.path.router.elsewhere(CATALOG_SHARD))?;
         catalog.read_barrier(deadline).await?;
         self.watcher.refresh().await?;
 
-        let before = self.cluster.layout();
+        let before = self.path.cluster.layout();
         let survey = self.surveyor.survey().await;
         let mut draft = Draft::new((*before).clone(), survey.observed());
         change(&mut draft);

@@ -25,7 +25,7 @@ use cirrus_proto::v1::{
     NodeStatus,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
-use cirrus_replication::Replication;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 use self::layout_editor::LayoutEditor;
@@ -33,12 +33,10 @@ pub(crate) use self::nodes::check_address;
 use crate::membership::registrar::Registrar;
 use crate::planning::default_leader;
 use crate::status::survey::{Surveyor, no_catalog};
-use cirrus_routing::ClusterView;
 
 /// Serves operators' requests about nodes, moves, splits, settings and upgrades.
 pub struct Placement {
-    cluster: Arc<ClusterView>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     surveyor: Arc<Surveyor>,
     editor: Arc<LayoutEditor>,
     registrar: Arc<Registrar>,
@@ -47,15 +45,13 @@ pub struct Placement {
 impl Placement {
     /// Creates the service. Its changes of the layout go through the editor.
     pub fn new(
-        cluster: &Arc<ClusterView>,
-        replication: &Arc<Replication>,
+        path: &RequestPath,
         surveyor: &Arc<Surveyor>,
         editor: &Arc<LayoutEditor>,
         registrar: &Arc<Registrar>,
     ) -> Arc<Self> {
         Arc::new(Placement {
-            cluster: cluster.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             surveyor: surveyor.clone(),
             editor: editor.clone(),
             registrar: registrar.clone(),
@@ -73,6 +69,7 @@ impl Placement {
     ) -> Result<ListEventsResponse, Failure> {
         self.surveyor.catch_up(deadline).await?;
         let shard = self
+            .path
             .replication
             .shard(CATALOG_SHARD)
             .ok_or_else(no_catalog)?;
@@ -92,6 +89,7 @@ impl Placement {
     ) -> Result<FinalizeUpgradeResponse, Failure> {
         let survey = self.surveyor.catch_up(deadline).await?;
         if !self
+            .path
             .replication
             .feature_level()
             .has_reached(feature_level::MAX)
@@ -111,12 +109,12 @@ impl Placement {
     /// Hands over the leadership of every shard that has another reachable voter. This node
     /// continues as a follower.
     pub async fn hand_over(&self, bound: Duration) {
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         let preferred = |shard_id: u32, voters: &BTreeSet<u64>| match layout.shards.get(&shard_id) {
             Some(shard) => Some(shard.leader),
             None => default_leader(shard_id, voters),
         };
-        self.replication.hand_over(bound, preferred).await;
+        self.path.replication.hand_over(bound, preferred).await;
     }
 }
 

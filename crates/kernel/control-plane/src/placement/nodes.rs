@@ -47,7 +47,7 @@ impl Placement {
             .map_err(|problem| Failure::new(Reason::ChangeRefused, problem))?;
 
         let absent_ids = self.surveyor.absent_from(&address).await;
-        let cluster = self.cluster.clone();
+        let cluster = self.path.cluster.clone();
         self.editor
             .change_layout(EditMode::of_request(dry_run), deadline, move |draft| {
                 // The expected node may join at any moment, which ends its reservation. So the

@@ -7,8 +7,7 @@ use std::time::Duration;
 use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::Replication;
-use cirrus_routing::{ClusterView, Router};
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 use super::layout_editor::{Forwarding, LayoutEditor};
@@ -24,9 +23,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The task that plans whenever this node leads the catalog.
 pub(crate) struct Planner {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     surveyor: Arc<Surveyor>,
     watcher: Arc<CatalogWatcher>,
     editor: Arc<LayoutEditor>,
@@ -44,17 +41,13 @@ pub(crate) struct Planner {
 impl Planner {
     /// Creates the task. It does nothing until it is started.
     pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
+        path: &RequestPath,
         surveyor: &Arc<Surveyor>,
         watcher: &Arc<CatalogWatcher>,
         editor: &Arc<LayoutEditor>,
     ) -> Self {
         Planner {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             surveyor: surveyor.clone(),
             watcher: watcher.clone(),
             editor: editor.clone(),
@@ -68,7 +61,7 @@ impl Planner {
     /// Returns how far the catalog is applied, if this node leads it and the cluster has been
     /// created.
     fn applied_as_leader(&self) -> Option<u64> {
-        let shard = self.replication.shard(CATALOG_SHARD)?;
+        let shard = self.path.replication.shard(CATALOG_SHARD)?;
         if !shard.leads() {
             return None;
         }
@@ -86,15 +79,15 @@ impl Planner {
     async fn plan(&mut self) -> Result<bool, Failure> {
         // Read the layout first, so that all reports are newer than it.
         self.watcher.refresh().await?;
-        let before = self.cluster.layout();
+        let before = self.path.cluster.layout();
         let survey = self.surveyor.survey().await;
 
         let mut observed = survey.observed();
         self.measure_silence(&mut observed);
         let mut draft = Draft::new((*before).clone(), observed);
         self.measure_spare_time(&mut draft);
-        let now_ms = self.cluster.now_ms();
-        for (node_id, node) in self.cluster.members() {
+        let now_ms = self.path.cluster.now_ms();
+        for (node_id, node) in self.path.cluster.members() {
             draft.note_presence(node_id, node.starts, now_ms);
         }
         draft.advance();
@@ -147,7 +140,7 @@ impl Task for Planner {
             return Ok(Next::Period);
         }
 
-        let quiet_interval = QUIET_INTERVAL + QUIET_PER_SHARD * self.router.shard_count();
+        let quiet_interval = QUIET_INTERVAL + QUIET_PER_SHARD * self.path.router.shard_count();
         self.next_survey_at = Instant::now() + quiet_interval;
         self.applied_at_survey = applied;
 

@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RequireCatalog, SplitShard};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{MemoryView, Node, Quiesced, Replication, Shard, ShardReport};
-use cirrus_routing::{ClusterSnapshot, ClusterView, Router};
+use cirrus_routing::{ClusterSnapshot, RequestPath};
 use tokio::time::Instant;
 
 use super::failed_splits::FailedSplits;
@@ -28,9 +28,7 @@ const LEADER_SETTLE: Duration = Duration::from_secs(3);
 /// The task that adds, moves and replaces replicas, and moves leadership, in the shards that this
 /// node leads.
 pub(crate) struct Reconciler {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     round: u64,
     connected_since: BTreeMap<u64, Instant>,
     /// The earliest time of the next hand-over, for each shard that this node leads.
@@ -50,15 +48,9 @@ struct RoundInputs {
 
 impl Reconciler {
     /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-    ) -> Self {
+    pub(crate) fn new(path: &RequestPath) -> Self {
         Reconciler {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             round: 0,
             connected_since: BTreeMap::new(),
             hand_over_from: BTreeMap::new(),
@@ -70,10 +62,10 @@ impl Reconciler {
 
     /// Connects to all members, and returns what this node then knows about them.
     fn observe_nodes(&mut self, catalog: &ClusterSnapshot) -> NodeObservations {
-        let members = self.cluster.learn_members();
+        let members = self.path.cluster.learn_members();
         self.connect_to(&members);
 
-        let mut unfit = self.replication.unfit_to_lead();
+        let mut unfit = self.path.replication.unfit_to_lead();
         for (node_id, node) in &catalog.layout.nodes {
             if node.state().is_leaving() {
                 unfit.insert(*node_id);
@@ -82,31 +74,31 @@ impl Reconciler {
 
         let now = Instant::now();
         NodeObservations {
-            own_id: self.cluster.node_id(),
+            own_id: self.path.cluster.node_id(),
             members,
             reached: self.connected_since.keys().copied().collect(),
             settled: self.settled_nodes(now),
             unfit,
-            links: self.replication.connectivity(),
+            links: self.path.replication.connectivity(),
             paused_aside: self.failed.paused_aside(now),
         }
     }
 
     /// Opens the links to the members, and notes since when each link has been working.
     fn connect_to(&mut self, members: &BTreeMap<u64, Node>) {
-        let own_id = self.cluster.node_id();
+        let own_id = self.path.cluster.node_id();
         let mut reached = vec![own_id];
         // Connect even if no shard needs the link. Nodes report their last log records over links,
         // which reveals a node that runs on an older copy of its data.
         for member in members.values() {
-            if member.node_id != own_id && self.replication.connect(member) {
+            if member.node_id != own_id && self.path.replication.connect(member) {
                 reached.push(member.node_id);
             }
         }
 
         // A node that has lost its disk may lead a shard before it has the catalog again. It then
         // knows no members, but must still be able to hand over to that shard's voters.
-        for node_id in self.replication.linked_nodes() {
+        for node_id in self.path.replication.linked_nodes() {
             if !members.contains_key(&node_id) {
                 reached.push(node_id);
             }
@@ -121,7 +113,7 @@ impl Reconciler {
 
     /// Returns the nodes for [`NodeObservations::settled`].
     fn settled_nodes(&self, now: Instant) -> BTreeSet<u64> {
-        let own_id = self.cluster.node_id();
+        let own_id = self.path.cluster.node_id();
         let paused = self.failed.paused(now);
 
         let mut settled = BTreeSet::new();
@@ -129,7 +121,7 @@ impl Reconciler {
             if since.elapsed() < LEADER_SETTLE || paused.contains(&node_id) {
                 continue;
             }
-            if node_id == own_id || self.replication.is_called_by(node_id) {
+            if node_id == own_id || self.path.replication.is_called_by(node_id) {
                 settled.insert(node_id);
             }
         }
@@ -146,7 +138,7 @@ impl Reconciler {
         let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
         self.round += 1;
 
-        let mut shards = self.replication.shards();
+        let mut shards = self.path.replication.shards();
         shards.retain(|_, shard| shard.leads() && shard.successor().is_none());
         self.hand_over_from
             .retain(|shard_id, _| shards.contains_key(shard_id));
@@ -213,13 +205,13 @@ impl Reconciler {
 
         // The id of the new shard is the number of shards after the split.
         let new_shard_id = split.new_shard_id;
-        let map = self.router.shard_map().ok()?;
+        let map = self.path.router.shard_map().ok()?;
         if map.shard_count() >= new_shard_id {
             return None;
         }
         let slots = shard.own_slots().ok()?;
         let is_applied = slots.is_some_and(|slots| slots.shard_count >= new_shard_id);
-        if is_applied || self.replication.disk().hangs() {
+        if is_applied || self.path.replication.disk().hangs() {
             return None;
         }
 
@@ -247,7 +239,7 @@ impl Task for Reconciler {
     const CADENCE: Cadence = Cadence::every_ms(200);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let catalog = self.cluster.snapshot();
+        let catalog = self.path.cluster.snapshot();
         let observations = self.observe_nodes(&catalog);
         let shards = self.shards_to_check(&catalog, &observations);
 
@@ -269,7 +261,7 @@ impl Task for Reconciler {
         let mut taking = Vec::new();
         for (shard, step) in &steps {
             taking.push(take_step(
-                &self.replication,
+                &self.path.replication,
                 shard,
                 *step,
                 &catalog,

@@ -28,7 +28,7 @@ impl Placement {
     ) -> Result<GetSettingsResponse, Failure> {
         self.surveyor.catch_up(deadline).await?;
         Ok(GetSettingsResponse {
-            versions: versions(&self.cluster.layout()),
+            versions: versions(&self.path.cluster.layout()),
         })
     }
 
@@ -45,7 +45,7 @@ impl Placement {
             Failure::invalid_field("change", "must be set to one of set, reset and rollback_to")
         })?;
 
-        let now_ms = self.cluster.now_ms();
+        let now_ms = self.path.cluster.now_ms();
         let settings = self
             .editor
             .change_layout(EditMode::Store, deadline, move |draft| {

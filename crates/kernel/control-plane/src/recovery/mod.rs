@@ -23,8 +23,8 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::{Recipient, Replication};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_replication::Recipient;
+use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -258,9 +258,7 @@ pub trait ArchiveProbe: Send + Sync {
 pub struct Recovery {
     steps: Arc<Reconciliation>,
     archive: Arc<dyn ArchiveProbe>,
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     editor: Arc<LayoutEditor>,
     survivors: Arc<RecoveryPeers>,
 }
@@ -270,18 +268,14 @@ impl Recovery {
     pub fn new(
         steps: Arc<Reconciliation>,
         archive: Arc<dyn ArchiveProbe>,
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
+        path: &RequestPath,
         editor: &Arc<LayoutEditor>,
         survivors: &Arc<RecoveryPeers>,
     ) -> Arc<Self> {
         Arc::new(Recovery {
             steps,
             archive,
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             editor: editor.clone(),
             survivors: survivors.clone(),
         })
@@ -298,7 +292,7 @@ impl Recovery {
         request: RecoverRequest,
         deadline: Instant,
     ) -> Result<RecoverResponse, Failure> {
-        self.cluster.check_knows_cluster()?;
+        self.path.cluster.check_knows_cluster()?;
         let found = self.find_broken().await;
         let response = self.describe_recovery(&found).await;
         let has_work = !found.broken.is_empty() || response.was_interrupted;
@@ -309,7 +303,7 @@ impl Recovery {
         found.check_all_survived()?;
 
         // The catalog goes first, so that the lost nodes are removed before any data shard goes on.
-        let recoveries_before = self.cluster.layout().recoveries();
+        let recoveries_before = self.path.cluster.layout().recoveries();
         self.force(&found, |shard_id| shard_id == CATALOG_SHARD, deadline)
             .await?;
         let lost = LostNodes {
@@ -330,14 +324,14 @@ impl Recovery {
             .await;
 
         self.finish_with_retries(deadline).await?;
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_not_restoring(None)?;
         Ok(response)
     }
 
     /// Checks that the operator has named exactly the silent nodes, and that none of them runs.
     fn check_lost_nodes(&self, mut named: Vec<u64>, silent: &[u64]) -> Result<(), Failure> {
         // An interrupted recovery may have removed some of the named nodes already.
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         named.retain(|id| !layout.removed_node_ids.contains(id) || silent.contains(id));
         named.sort_unstable();
         if named != silent {
@@ -351,11 +345,11 @@ impl Recovery {
             )));
         }
 
-        let links = self.replication.connectivity();
+        let links = self.path.replication.connectivity();
         for node_id in named {
             // Only a node that runs can have a broken link.
             let has_broken_link = !links.cut_off_from(node_id).is_empty();
-            if self.replication.can_call(node_id) || has_broken_link {
+            if self.path.replication.can_call(node_id) || has_broken_link {
                 return Err(refused(format!(
                     "node {node_id} is running, so the node cannot be declared lost; check `cirrus \
                      status`, and stop the node or repair its network first"
@@ -417,7 +411,11 @@ impl Recovery {
 
         // A shard that no node has reported is broken, too. The data shards may know of splits that
         // the catalog has lost.
-        let shard_count = self.router.shard_count().max(found.heads.shard_count());
+        let shard_count = self
+            .path
+            .router
+            .shard_count()
+            .max(found.heads.shard_count());
         for shard_id in CATALOG_SHARD..=shard_count {
             shards.entry(shard_id).or_default();
         }
@@ -435,7 +433,8 @@ impl Recovery {
     async fn collect_survivors(&self, found: &mut Findings) -> SurvivorsByShard {
         let mut shards = SurvivorsByShard::new();
         // Old memberships may still name removed nodes, which are not asked.
-        let mut known_ids = BTreeSet::from_iter(self.cluster.layout().removed_node_ids.clone());
+        let mut known_ids =
+            BTreeSet::from_iter(self.path.cluster.layout().removed_node_ids.clone());
         let mut to_ask = self.survivors.recipients();
         while !to_ask.is_empty() {
             known_ids.extend(to_ask.keys());
@@ -469,7 +468,7 @@ impl Recovery {
         };
 
         let mut archive_end = ArchiveEnd::default();
-        let archive = self.cluster.backups().archive().cloned();
+        let archive = self.path.cluster.backups().archive().cloned();
         if let Some(target) = archive {
             match self.read_archive_end(&target).await {
                 Ok(end) => archive_end = end,
@@ -482,7 +481,7 @@ impl Recovery {
         }
 
         // The catalog has lost entries if the data shards know of later ones than its last.
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         response.was_interrupted = found.shows_interruption(&layout);
         if response.was_interrupted || !found.broken.is_empty() {
             response.catalog_is_behind = found.catalog_index < found.heads.catalog_index;

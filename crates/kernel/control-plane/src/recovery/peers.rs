@@ -8,8 +8,8 @@ use cirrus_proto::internal::v1::{
     Blank, LostNodes, Membership, RecoveryAnswer, RecoveryRequest, execute_request,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::{Recipient, Replication};
-use cirrus_routing::{Answers, ClusterView, PeerClient, REQUEST_TIMEOUT, Router, ask_all};
+use cirrus_replication::Recipient;
+use cirrus_routing::{Answers, REQUEST_TIMEOUT, RequestPath, ask_all};
 use tokio::time::Instant;
 
 use super::{ANSWER_TIMEOUT, PAUSE, refused};
@@ -17,27 +17,15 @@ use crate::placement::layout_editor::LayoutEditor;
 
 /// Both ends of the requests between nodes during a recovery.
 pub struct RecoveryPeers {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     editor: Arc<LayoutEditor>,
 }
 
 impl RecoveryPeers {
     /// Creates the client and the service for these requests.
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-        peers: &Arc<PeerClient>,
-        editor: &Arc<LayoutEditor>,
-    ) -> Arc<Self> {
+    pub fn new(path: &RequestPath, editor: &Arc<LayoutEditor>) -> Arc<Self> {
         Arc::new(RecoveryPeers {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             editor: editor.clone(),
         })
     }
@@ -53,7 +41,7 @@ impl RecoveryPeers {
         request: RecoveryRequest,
         deadline: Instant,
     ) -> Result<RecoveryAnswer, Failure> {
-        self.cluster.check_knows_cluster()?;
+        self.path.cluster.check_knows_cluster()?;
         let Some(kind) = request.kind else {
             return Err(Failure::unknown_kind());
         };
@@ -73,8 +61,8 @@ impl RecoveryPeers {
 
     /// Returns this node's replicas, and what its layout says about recoveries and restores.
     fn describe_node(&self) -> RecoveryAnswer {
-        let layout = self.cluster.layout();
-        let shards = self.replication.shards();
+        let layout = self.path.cluster.layout();
+        let shards = self.path.replication.shards();
         RecoveryAnswer {
             recoveries: layout.recoveries(),
             restore_token: layout.restore_token(),
@@ -91,12 +79,13 @@ impl RecoveryPeers {
         deadline: Instant,
     ) -> Result<RecoveryAnswer, Failure> {
         let request = RecoveryRequest { kind: Some(kind) };
-        if node.node_id == self.cluster.node_id() {
+        if node.node_id == self.path.cluster.node_id() {
             return Box::pin(self.answer_recovery(shard_id, request, deadline)).await;
         }
 
         let remote_request = execute_request::Kind::Recovery(request);
         let response = self
+            .path
             .peers
             .ask(node, shard_id, remote_request, deadline)
             .await?;
@@ -113,11 +102,15 @@ impl RecoveryPeers {
                     .await
             }
         };
-        self.router.with_leader(CATALOG_SHARD, deadline, ask).await
+        self.path
+            .router
+            .with_leader(CATALOG_SHARD, deadline, ask)
+            .await
     }
 
     pub(super) fn recipients(&self) -> BTreeMap<u64, Recipient> {
-        self.cluster
+        self.path
+            .cluster
             .members()
             .iter()
             .map(|(node_id, node)| (*node_id, node.into()))
@@ -158,7 +151,7 @@ impl RecoveryPeers {
     /// Makes a replica go on with these members. Runs in a task of its own, since a group that has
     /// been stopped must be started again even if the caller leaves.
     async fn force_members(&self, shard_id: u32, members: Membership) -> Result<(), Failure> {
-        let replication = self.replication.clone();
+        let replication = self.path.replication.clone();
         tokio::spawn(async move { replication.force_members(shard_id, members).await })
             .await
             .map_err(Failure::internal)?
@@ -167,11 +160,11 @@ impl RecoveryPeers {
     /// On the catalog's leader: removes the lost nodes. That takes two changes, since only a node
     /// without replicas can be removed.
     async fn give_up(&self, lost: &LostNodes, deadline: Instant) -> Result<(), Failure> {
-        if lost.node_ids.contains(&self.cluster.node_id()) {
+        if lost.node_ids.contains(&self.path.cluster.node_id()) {
             return Err(refused(format!(
                 "node {} is running, so the node cannot be declared lost; check `cirrus status`, \
                  and remove the node from --lost",
-                self.cluster.node_id()
+                self.path.cluster.node_id()
             )));
         }
         self.editor

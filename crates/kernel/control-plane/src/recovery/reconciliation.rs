@@ -15,7 +15,7 @@ use std::sync::Arc;
 use cirrus_proto::internal::v1::{OwnSlots, RequireCatalog, Survivor, recovery_request};
 use cirrus_proto::v1::Split;
 use cirrus_proto::{Failure, Reason, ShardMap};
-use cirrus_routing::{ClusterView, ReplicaReader, Router};
+use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -97,9 +97,7 @@ pub trait SecurityRecovery: Send + Sync {
 /// The last steps of a recovery. They need a leader in every shard.
 pub struct Reconciliation {
     security: Arc<dyn SecurityRecovery>,
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
     survivors: Arc<RecoveryPeers>,
 }
 
@@ -107,16 +105,12 @@ impl Reconciliation {
     /// Creates the steps, without running any.
     pub fn new(
         security: Arc<dyn SecurityRecovery>,
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        reader: &Arc<ReplicaReader>,
+        path: &RequestPath,
         survivors: &Arc<RecoveryPeers>,
     ) -> Arc<Self> {
         Arc::new(Reconciliation {
             security,
-            cluster: cluster.clone(),
-            router: router.clone(),
-            reader: reader.clone(),
+            path: path.clone(),
             survivors: survivors.clone(),
         })
     }
@@ -125,8 +119,8 @@ impl Reconciliation {
     /// planner then completes that split. Fails with NOT_READY until this node's shard map has all
     /// splits, so the caller must retry.
     pub(super) async fn adopt_splits(&self, heads: &Heads) -> Result<(), Failure> {
-        let layout = self.cluster.layout();
-        let first_shard_count = self.cluster.require_info()?.first_shard_count;
+        let layout = self.path.cluster.layout();
+        let first_shard_count = self.path.cluster.require_info()?.first_shard_count;
         let running_splits = usize::from(layout.running_split().is_some());
         let map = layout.shard_map(first_shard_count, running_splits)?;
 
@@ -137,7 +131,7 @@ impl Reconciliation {
         }
 
         let shard_count = heads.shard_count();
-        if shard_count > self.router.shard_count() {
+        if shard_count > self.path.router.shard_count() {
             let text = format!(
                 "the cluster's metadata does not list shard {shard_count} yet, which a recent \
                  split created; retry shortly"
@@ -149,8 +143,8 @@ impl Reconciliation {
 
     /// Checks that each shard's leader has exactly the slots that the shard map gives to the shard.
     pub(super) async fn check_slots(&self) -> Result<(), Failure> {
-        for (shard_id, slots) in self.router.shard_map()?.shards().collect::<Vec<_>>() {
-            if self.reader.log_end(shard_id).await?.slots != Some(slots) {
+        for (shard_id, slots) in self.path.router.shard_map()?.shards().collect::<Vec<_>>() {
+            if self.path.reader.log_end(shard_id).await?.slots != Some(slots) {
                 let text = format!(
                     "a split of shard {shard_id} was interrupted, and the cluster's metadata does \
                      not match the shard yet; retry shortly"
@@ -175,7 +169,8 @@ impl Reconciliation {
             replaces: true,
             ..RequireCatalog::default()
         };
-        self.router
+        self.path
+            .router
             .propagate_requirement(requirement, deadline)
             .await
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::NodeDetails;
-use cirrus_replication::{Replication, WantedReplica};
-use cirrus_routing::Router;
+use cirrus_replication::WantedReplica;
+use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -35,18 +35,16 @@ impl FailedAttempt {
 
 /// Creates the replicas that leaders ask for.
 pub(crate) struct ReplicaCreator {
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     /// The last failure of each shard whose replica could not be created.
     failures: Mutex<BTreeMap<u32, FailedAttempt>>,
 }
 
 impl ReplicaCreator {
     /// Creates the service that leaders ask for new replicas.
-    pub(crate) fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Arc<Self> {
+    pub(crate) fn new(path: &RequestPath) -> Arc<Self> {
         Arc::new(ReplicaCreator {
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             failures: Mutex::default(),
         })
     }
@@ -61,11 +59,12 @@ impl ReplicaCreator {
             let shard_id = replica.shard_id();
             // An outdated node, which runs on an older copy of its data, must not take part. This
             // has already been logged.
-            if self.replication.outdated().is_some() || !self.router.accepts_empty_replica(shard_id)
+            if self.path.replication.outdated().is_some()
+                || !self.path.router.accepts_empty_replica(shard_id)
             {
                 continue;
             }
-            let Err(failure) = self.replication.begin_replica(replica).await else {
+            let Err(failure) = self.path.replication.begin_replica(replica).await else {
                 self.failures.lock().remove(&shard_id);
                 continue;
             };

@@ -1,7 +1,6 @@
 //! Removes expired values and idle client sessions: each shard's leader proposes the deletions.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,8 +12,8 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SweepExpired, SweepOutcome, Table, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::merge::Direction;
-use cirrus_replication::{Replication, Shard, StateView};
-use cirrus_routing::ClusterView;
+use cirrus_replication::{Shard, StateView};
+use cirrus_routing::RequestPath;
 use cirrus_storage::{Miss, PREFETCH_BYTES_TARGET, ShardState};
 use tokio::time::{Instant, timeout};
 
@@ -32,17 +31,15 @@ const DISK_USER: &[u8] = b"{expiry}";
 
 /// The task that removes expired data from the shards that this node leads.
 pub(crate) struct ExpirySweep {
-    cluster: Arc<ClusterView>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     round: u64,
 }
 
 impl ExpirySweep {
     /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(cluster: &Arc<ClusterView>, replication: &Arc<Replication>) -> Self {
+    pub(crate) fn new(path: &RequestPath) -> Self {
         ExpirySweep {
-            cluster: cluster.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             round: 0,
         }
     }
@@ -56,8 +53,8 @@ impl Task for ExpirySweep {
         let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
         self.round += 1;
 
-        let mut shards = self.replication.shards();
-        let limits = self.cluster.limits();
+        let mut shards = self.path.replication.shards();
+        let limits = self.path.cluster.limits();
         if !checks_all {
             shards.retain(|_, shard| !shard.is_asleep());
         }

@@ -9,8 +9,8 @@ use cirrus_platform::tasks::{Cadence, Next, Task, log_failure, throttle};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done, DropLeftovers};
-use cirrus_replication::{Replication, Shard};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_replication::Shard;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 /// The longest pause between two steps of a sweep.
@@ -25,25 +25,16 @@ pub type PageSweep = fn(&mut Transaction<'_>) -> Result<bool, Failure>;
 
 /// The task that sweeps the shards that this node leads, one at a time.
 pub struct LeftoverSweep {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     sweep_pages: PageSweep,
     round: u64,
 }
 
 impl LeftoverSweep {
     /// Creates the task. It does nothing until it is started.
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-        sweep_pages: PageSweep,
-    ) -> Self {
+    pub fn new(path: &RequestPath, sweep_pages: PageSweep) -> Self {
         LeftoverSweep {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             sweep_pages,
             round: 0,
         }
@@ -53,10 +44,10 @@ impl LeftoverSweep {
     async fn sweep_pages(&self, shard: &Arc<Shard>) -> Result<(), Failure> {
         // Do not sweep during a restore of the cluster. It loads sets of pages before the entries
         // that refer to them, so they would look unused.
-        while self.cluster.check_not_restoring(None).is_ok() {
+        while self.path.cluster.check_not_restoring(None).is_ok() {
             let began = Instant::now();
             // The dry run keeps sweeps out of an idle shard's log.
-            let trial = shard.dry_run(self.cluster.limits(), self.sweep_pages);
+            let trial = shard.dry_run(self.path.cluster.limits(), self.sweep_pages);
             if !trial.await? {
                 return Ok(());
             }
@@ -75,8 +66,8 @@ impl Task for LeftoverSweep {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         self.round += 1;
-        for shard_id in 1..=self.router.shard_count() {
-            let Some(shard) = self.replication.shard(shard_id) else {
+        for shard_id in 1..=self.path.router.shard_count() {
+            let Some(shard) = self.path.replication.shard(shard_id) else {
                 continue;
             };
             if let Err(failure) = drop_split_leftovers(&shard).await {

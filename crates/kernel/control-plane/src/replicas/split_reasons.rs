@@ -17,8 +17,8 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
 use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
 use cirrus_proto::v1::{NodeDetails, SlotRange};
-use cirrus_replication::{BusyTime, Replication, Shard};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_replication::{BusyTime, Shard};
+use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -152,23 +152,15 @@ fn is_relieved_by_split(busy: BusyTime, limit: Duration) -> bool {
 
 /// Knows which of the shards that this node leads should be split.
 pub struct SplitReasons {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     measured: Mutex<Measurements>,
 }
 
 impl SplitReasons {
     /// Creates it without any reasons to split.
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-    ) -> Arc<Self> {
+    pub fn new(path: &RequestPath) -> Arc<Self> {
         Arc::new(SplitReasons {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             measured: Mutex::default(),
         })
     }
@@ -236,11 +228,11 @@ impl SplitReasons {
 
     /// Notes the shards that were too busy in the last period.
     fn measure_load(&self, period: Duration) {
-        let percent = self.cluster.layout().setting(&SPLIT_BUSY_PERCENT);
+        let percent = self.path.cluster.layout().setting(&SPLIT_BUSY_PERCENT);
         let limit = period * percent as u32 / 100;
 
         let mut busy_keys = Vec::new();
-        for shard_id in 1..=self.router.shard_count() {
+        for shard_id in 1..=self.path.router.shard_count() {
             let Some(Candidate { shard, halves }) = self.candidate(shard_id) else {
                 continue;
             };
@@ -264,7 +256,7 @@ impl SplitReasons {
     /// changed by a tenth.
     async fn measure_sizes(&self) {
         let mut large_keys = Vec::new();
-        for shard_id in 1..=self.router.shard_count() {
+        for shard_id in 1..=self.path.router.shard_count() {
             let Some(Candidate { shard, halves }) = self.candidate(shard_id) else {
                 continue;
             };
@@ -274,7 +266,7 @@ impl SplitReasons {
 
             // With a limit of 0, no shard is split for its size.
             let stored_bytes = sizes.disk_bytes + sizes.memory_bytes;
-            let limit_bytes = self.cluster.layout().split_mib() << 20;
+            let limit_bytes = self.path.cluster.layout().split_mib() << 20;
             if limit_bytes == 0 || stored_bytes <= limit_bytes {
                 continue;
             }
@@ -319,12 +311,12 @@ impl SplitReasons {
 
     /// Returns a shard and its halves, if this node leads it and it may split by itself.
     fn candidate(&self, shard_id: u32) -> Option<Candidate> {
-        let shard = self.replication.shard(shard_id)?;
+        let shard = self.path.replication.shard(shard_id)?;
         if !shard.leads() {
             return None;
         }
 
-        let slots = self.router.shard_map().ok()?.slots_of(shard_id)?;
+        let slots = self.path.router.shard_map().ok()?.slots_of(shard_id)?;
 
         // The leftovers of the last split would count as the shard's data.
         if shard.stores_leftovers().ok()? {
@@ -352,7 +344,7 @@ impl SplitReasons {
         let mut users = LargestUsers::default();
         let mut position = Some(StatePosition::default());
         while let Some(from) = position.clone() {
-            let limit_bytes = self.cluster.layout().split_mib() << 20;
+            let limit_bytes = self.path.cluster.layout().split_mib() << 20;
             if exceeds([lower_bytes, upper_bytes], limit_bytes) {
                 break;
             }
@@ -363,7 +355,7 @@ impl SplitReasons {
             };
 
             let began = Instant::now();
-            let limits = self.cluster.limits();
+            let limits = self.path.cluster.limits();
             let step = shard.read_state(move |view| {
                 let transaction = Transaction::new(view, ShardHead::default(), &limits);
                 split::walk(&transaction, &from)
@@ -395,7 +387,7 @@ impl SplitReasons {
 
 impl HealthSource for SplitReasons {
     fn describe(&self, details: &mut NodeDetails) {
-        let limit_mib = self.cluster.layout().split_mib();
+        let limit_mib = self.path.cluster.layout().split_mib();
         let measured = self.measured.lock();
         let sizes = measured.sizes.values();
         let messages = sizes.filter_map(|size| size.too_large_message(limit_mib));

@@ -7,8 +7,8 @@ use std::time::Duration;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::v1::HealthFinding;
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::{Replication, ShardReport};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_replication::ShardReport;
+use cirrus_routing::RequestPath;
 use metrics::Unit;
 
 use super::LocalStatus;
@@ -108,9 +108,7 @@ fn record_size(shard_id: u32, disk_bytes: u64, memory_bytes: u64) {
 
 /// The task that records the metrics.
 pub(crate) struct StatusMetrics {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     status: Arc<LocalStatus>,
     surveyor: Arc<Surveyor>,
     backstop: Arc<Backstop>,
@@ -121,9 +119,7 @@ pub(crate) struct StatusMetrics {
 impl StatusMetrics {
     /// Creates the task. It does nothing until it is started.
     pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
+        path: &RequestPath,
         status: &Arc<LocalStatus>,
         surveyor: &Arc<Surveyor>,
         backstop: &Arc<Backstop>,
@@ -131,9 +127,7 @@ impl StatusMetrics {
         describe();
         metrics::gauge!("cirrus_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1);
         StatusMetrics {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             status: status.clone(),
             surveyor: surveyor.clone(),
             backstop: backstop.clone(),
@@ -145,7 +139,7 @@ impl StatusMetrics {
     /// for which the catalog's leader alone asks.
     async fn findings(&self) -> Vec<HealthFinding> {
         let mut found = Vec::new();
-        if self.cluster.leads_catalog() {
+        if self.path.cluster.leads_catalog() {
             found = self.surveyor.judge(&self.surveyor.survey().await).findings;
             // An alert counts the nodes that are not ready, so each one speaks only for itself.
             found.retain(|finding| finding.condition != Condition::NotReady.name());
@@ -156,8 +150,8 @@ impl StatusMetrics {
     }
 
     fn record_layout(&self) {
-        let layout = self.cluster.layout();
-        metrics::gauge!("cirrus_feature_level").set(self.replication.feature_level().number());
+        let layout = self.path.cluster.layout();
+        metrics::gauge!("cirrus_feature_level").set(self.path.replication.feature_level().number());
         metrics::gauge!("cirrus_moves_paused").set(u8::from(layout.paused));
         let moves = layout.shards.values().flat_map(|shard| &shard.moving);
         metrics::gauge!("cirrus_moves_running").set(moves.count() as f64);
@@ -166,7 +160,7 @@ impl StatusMetrics {
     /// Records the size of each replica, and zero for those that have left since the last round.
     fn record_sizes(&mut self) {
         let mut present = HashSet::new();
-        for (shard_id, shard) in self.replication.shards() {
+        for (shard_id, shard) in self.path.replication.shards() {
             let sizes = shard.state().statistics();
             record_size(shard_id, sizes.disk_bytes, sizes.memory_bytes);
             present.insert(shard_id);
@@ -183,16 +177,15 @@ impl StatusMetrics {
         };
 
         // Only the leader knows about the replicas. Other nodes record zero, from an empty report.
-        let report = match self.replication.shard(shard_id) {
+        let report = match self.path.replication.shard(shard_id) {
             Some(shard) if shard.leads() => shard.report(),
             _ => ShardReport::default(),
         };
-        let (reached, down): (Vec<u64>, Vec<u64>) = report
-            .voters
-            .iter()
-            .partition(|id| **id == self.cluster.node_id() || self.replication.is_connected(**id));
+        let (reached, down): (Vec<u64>, Vec<u64>) = report.voters.iter().partition(|id| {
+            **id == self.path.cluster.node_id() || self.path.replication.is_connected(**id)
+        });
 
-        let view = self.router.leader_of(shard_id);
+        let view = self.path.router.leader_of(shard_id);
         set("cirrus_shard_has_leader", view.leader.is_some().into());
         set("cirrus_shard_is_leader", view.is_here.into());
         set("cirrus_shard_term", view.term);
@@ -211,7 +204,7 @@ impl StatusMetrics {
         if voters == 0 || shard_id == CATALOG_SHARD {
             return 0;
         }
-        let wanted = self.cluster.layout().replicas_wanted();
+        let wanted = self.path.cluster.layout().replicas_wanted();
         wanted.saturating_sub(voters)
     }
 }
@@ -222,12 +215,13 @@ impl Task for StatusMetrics {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         self.record_layout();
-        metrics::gauge!("cirrus_disk_wait_seconds").set(self.replication.disk().wait.as_secs_f64());
+        metrics::gauge!("cirrus_disk_wait_seconds")
+            .set(self.path.replication.disk().wait.as_secs_f64());
         self.record_sizes();
 
-        let is_in_cluster = self.cluster.info().is_some();
+        let is_in_cluster = self.path.cluster.info().is_some();
         if is_in_cluster {
-            for shard_id in CATALOG_SHARD..=self.router.shard_count() {
+            for shard_id in CATALOG_SHARD..=self.path.router.shard_count() {
                 self.record_health(shard_id);
             }
         }

@@ -20,8 +20,8 @@ use cirrus_proto::v1::{
     HealthFinding, HotUser, NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse,
 };
 use cirrus_proto::{CATALOG_SHARD, feature_level};
-use cirrus_replication::{Replication, Shard};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_replication::Shard;
+use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -48,9 +48,7 @@ pub struct ReportedConfig {
 pub struct LocalStatus {
     config: ReportedConfig,
     sources: Vec<Arc<dyn HealthSource>>,
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     trends: Arc<Trends>,
     split_reasons: Arc<SplitReasons>,
     /// Since when each check has found the node not ready; `None` if the last one found it ready.
@@ -65,18 +63,14 @@ impl LocalStatus {
     pub fn new(
         config: ReportedConfig,
         sources: Vec<Arc<dyn HealthSource>>,
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
+        path: &RequestPath,
         trends: &Arc<Trends>,
         split_reasons: &Arc<SplitReasons>,
     ) -> Arc<Self> {
         Arc::new(LocalStatus {
             config,
             sources,
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             trends: trends.clone(),
             split_reasons: split_reasons.clone(),
             unready_since: Mutex::new(Some(Instant::now())),
@@ -114,14 +108,14 @@ impl LocalStatus {
     /// Returns the cluster's nodes and shards. Both lists are empty until the node belongs to a
     /// cluster.
     pub fn status(&self) -> StatusResponse {
-        let cluster = self.cluster.info();
-        let lost_replicas = self.replication.lost_replicas();
-        let layout = self.cluster.layout();
+        let cluster = self.path.cluster.info();
+        let lost_replicas = self.path.replication.lost_replicas();
+        let layout = self.path.cluster.layout();
         let nodes = self.node_statuses(&layout);
 
-        self.router.notice_splits(&layout);
+        self.path.router.notice_splits(&layout);
         let mut shards = Vec::new();
-        if let Ok(map) = self.router.shard_map() {
+        if let Ok(map) = self.path.router.shard_map() {
             shards.push(self.shard_status(CATALOG_SHARD, None, &layout, &lost_replicas));
             for (shard_id, slots) in map.shards() {
                 shards.push(self.shard_status(shard_id, Some(slots), &layout, &lost_replicas));
@@ -132,8 +126,8 @@ impl LocalStatus {
             cluster_id: cluster
                 .map(|cluster| cluster.cluster_id.clone())
                 .unwrap_or_default(),
-            answering_node_id: self.cluster.node_id(),
-            feature_level: self.replication.feature_level().number(),
+            answering_node_id: self.path.cluster.node_id(),
+            feature_level: self.path.replication.feature_level().number(),
             findings: Vec::new(),
             warnings: Vec::new(),
             notes: Vec::new(),
@@ -147,25 +141,29 @@ impl LocalStatus {
 
     /// Returns what this node's links and the layout say about each member.
     fn node_statuses(&self, layout: &StoredLayout) -> Vec<NodeStatus> {
-        let local_id = self.cluster.node_id();
-        let refusals = self.replication.refusals();
-        let low_on_space = self.replication.low_on_space();
-        let disks = self.replication.disks();
-        let speeds = self.replication.speeds();
-        let clocks = self.replication.clock().peers_ahead_ms();
-        let links = self.replication.connectivity();
+        let local_id = self.path.cluster.node_id();
+        let refusals = self.path.replication.refusals();
+        let low_on_space = self.path.replication.low_on_space();
+        let disks = self.path.replication.disks();
+        let speeds = self.path.replication.speeds();
+        let clocks = self.path.replication.clock().peers_ahead_ms();
+        let links = self.path.replication.connectivity();
 
         let mut statuses = Vec::new();
-        for (node_id, node) in self.cluster.members() {
+        for (node_id, node) in self.path.cluster.members() {
             let disk = disks.get(&node_id);
             let speed = speeds.get(&node_id).copied().flatten().unwrap_or_default();
             let laid_out = layout.nodes.get(&node_id).cloned().unwrap_or_default();
-            let round_trip = self.replication.round_trip(node_id).unwrap_or_default();
+            let round_trip = self
+                .path
+                .replication
+                .round_trip(node_id)
+                .unwrap_or_default();
             statuses.push(NodeStatus {
                 node_id,
                 address: node.address,
                 http_address: node.http_address,
-                reachable: node_id == local_id || self.replication.is_connected(node_id),
+                reachable: node_id == local_id || self.path.replication.is_connected(node_id),
                 unreached_node_ids: links.unreached_by(node_id),
                 refusal: refusals.get(&node_id).cloned().unwrap_or_default(),
                 disk_low: low_on_space.contains(&node_id),
@@ -194,13 +192,13 @@ impl LocalStatus {
         layout: &StoredLayout,
         lost_replicas: &BTreeMap<u32, String>,
     ) -> ShardStatus {
-        if let Some(shard) = self.replication.shard(shard_id) {
+        if let Some(shard) = self.path.replication.shard(shard_id) {
             return self.replica_status(&shard, slots);
         }
 
         let problem = lost_replicas.get(&shard_id).cloned().unwrap_or_default();
         let role = if problem.is_empty() { "none" } else { "lost" };
-        let view = self.router.leader_of(shard_id);
+        let view = self.path.router.leader_of(shard_id);
         let wanted = layout.shards.get(&shard_id);
         ShardStatus {
             shard_id,
@@ -218,7 +216,7 @@ impl LocalStatus {
     pub(crate) fn detailed_status(&self) -> StatusResponse {
         let mut status = self.status();
 
-        let local_id = self.cluster.node_id();
+        let local_id = self.path.cluster.node_id();
         let mut nodes = status.nodes.iter_mut();
         if let Some(local) = nodes.find(|node| node.node_id == local_id) {
             local.zone.clone_from(&self.config.zone);
@@ -243,10 +241,10 @@ impl LocalStatus {
         }
         // Only a voter can tell that a shard's leader is overdue.
         for shard in &mut status.shards {
-            let has_replica = self.replication.shard(shard.shard_id).is_some();
+            let has_replica = self.path.replication.shard(shard.shard_id).is_some();
             shard.electing |= !has_replica || !shard.voters.contains(&status.answering_node_id);
         }
-        findings(&status, &self.cluster.layout())
+        findings(&status, &self.path.cluster.layout())
     }
 
     /// Returns what only this node knows about itself.
@@ -254,13 +252,13 @@ impl LocalStatus {
         let mut details = NodeDetails {
             version: version.to_owned(),
             feature_level_max: feature_level::MAX,
-            starts: self.replication.node().starts,
+            starts: self.path.replication.node().starts,
             holds_stop_lease: self.holds_stop_lease(),
             would_found_alone: self.config.would_found_alone,
             not_ready: not_ready.to_owned(),
-            damaged_shards: self.replication.damaged_shards(),
+            damaged_shards: self.path.replication.damaged_shards(),
             idle_processor_percent: self.split_reasons.idle_processor_percent(),
-            foreign_node: self.replication.foreigner().unwrap_or_default(),
+            foreign_node: self.path.replication.foreigner().unwrap_or_default(),
             ..NodeDetails::default()
         };
         if self.is_stopping() {
@@ -268,18 +266,18 @@ impl LocalStatus {
         }
 
         // A value that is set for the cluster overrides the node's configuration.
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         for (name, configured) in &self.config.shared_settings {
             let in_force = layout.set_value(name).unwrap_or(*configured);
             details.shared_settings.insert(name.clone(), in_force);
         }
 
-        let id = self.cluster.node_id();
+        let id = self.path.cluster.node_id();
         if let Some(fault) = self.fault() {
             let message = not_ready_message(id, &fault.reason);
             details.findings.push(fault.condition.finding(message));
         }
-        let failed_ids = self.replication.recently_failed_shards();
+        let failed_ids = self.path.replication.recently_failed_shards();
         if !failed_ids.is_empty() {
             let shards = named_shards(&failed_ids);
             let message = format!(
@@ -298,7 +296,7 @@ impl LocalStatus {
 
     /// Fills in the locks of a shard that this node leads, and the users who wait most for them.
     fn add_contention(&self, status: &mut ShardStatus) {
-        let Some(shard) = self.replication.shard(status.shard_id) else {
+        let Some(shard) = self.path.replication.shard(status.shard_id) else {
             return;
         };
         let contention = shard.contention();
@@ -314,7 +312,7 @@ impl LocalStatus {
 
     /// Returns the status of a replica on this node. The catalog has no `slots`.
     pub(crate) fn replica_status(&self, shard: &Shard, slots: Option<SlotRange>) -> ShardStatus {
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         let report = shard.report();
         let sizes = shard.state().statistics();
         let view = shard.leader().borrow().clone();

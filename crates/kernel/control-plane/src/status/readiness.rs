@@ -73,16 +73,16 @@ impl LocalStatus {
             return Some(fault.reason);
         }
 
-        let layout = self.cluster.layout();
-        let mut shards = self.replication.shards();
+        let layout = self.path.cluster.layout();
+        let mut shards = self.path.replication.shards();
         shards.retain(|shard_id, _| self.counts_for_readiness(&layout, *shard_id));
-        if self.cluster.info().is_none() || !shards.contains_key(&CATALOG_SHARD) {
-            let waits_for = self.cluster.waits_for();
+        if self.path.cluster.info().is_none() || !shards.contains_key(&CATALOG_SHARD) {
+            let waits_for = self.path.cluster.waits_for();
             let colon = if waits_for.is_empty() { "" } else { ": " };
             return Some(format!("not in a cluster yet{colon}{waits_for}"));
         }
 
-        let mut stopped = self.replication.waiting_for_space();
+        let mut stopped = self.path.replication.waiting_for_space();
         stopped.retain(|shard_id| self.counts_for_readiness(&layout, *shard_id));
         if !stopped.is_empty() {
             let shards = named_shards(&stopped);
@@ -122,7 +122,7 @@ impl LocalStatus {
 
         // The layout, the rights and the keys may have changed while the node was away.
         let catalog_index = shards.get(&CATALOG_SHARD)?.caught_up_index();
-        let is_in_force = catalog_index.is_some_and(|index| index <= self.cluster.read_at());
+        let is_in_force = catalog_index.is_some_and(|index| index <= self.path.cluster.read_at());
         (!is_in_force).then(|| CATALOG_NOT_IN_FORCE.to_owned())
     }
 
@@ -136,15 +136,15 @@ impl LocalStatus {
 
     fn storage_fault(&self) -> Option<Fault> {
         let fault = |condition, reason| Some(Fault { condition, reason });
-        if let Some(reason) = self.replication.failed() {
+        if let Some(reason) = self.path.replication.failed() {
             let reason = format!("{reason}. Remove the cause, and restart the node");
             return fault(Condition::NodeFailed, reason);
         }
-        if let Some(reason) = self.replication.outdated() {
+        if let Some(reason) = self.path.replication.outdated() {
             return fault(Condition::DataOutdated, reason);
         }
 
-        let disk = self.replication.disk();
+        let disk = self.path.replication.disk();
         if disk.hangs() {
             let seconds = disk.wait.as_secs();
             let reason =
@@ -160,6 +160,7 @@ impl LocalStatus {
             Some(shard) => shard_id == CATALOG_SHARD || self.must_vote(layout, shard),
             // The first election in a new shard must not take all its nodes out of a load balancer.
             None => self
+                .path
                 .cluster
                 .info()
                 .is_some_and(|cluster| shard_id <= cluster.first_shard_count),
@@ -173,10 +174,10 @@ impl LocalStatus {
         shards: &Replicas,
         phase: Phase,
     ) -> Option<String> {
-        if !self.cluster.is_registered() {
+        if !self.path.cluster.is_registered() {
             return Some("not registered in the cluster's catalog yet".to_owned());
         }
-        for (shard_id, problem) in self.replication.lost_replicas() {
+        for (shard_id, problem) in self.path.replication.lost_replicas() {
             if self.counts_for_readiness(layout, shard_id) {
                 return Some(format!(
                     "the replica of shard {shard_id} waits to be copied again from the leader: \
@@ -193,11 +194,12 @@ impl LocalStatus {
 
         // A complete layout has the catalog and all of the first data shards.
         let is_laid_out = self
+            .path
             .cluster
             .info()
             .is_some_and(|cluster| layout.shards.len() > cluster.first_shard_count as usize);
         let unfilled = match phase {
-            _ if !is_laid_out => self.still_filling(shards, self.cluster.members().len()),
+            _ if !is_laid_out => self.still_filling(shards, self.path.cluster.members().len()),
             Phase::BecomingReady => self.missing_voter(layout, shards),
             Phase::StayingReady => refilled_replica(shards),
         };
@@ -207,7 +209,7 @@ impl LocalStatus {
 
         // Without the catalog in force, the node would refuse backups, restores and changes of
         // roles.
-        if !self.cluster.has_read_catalog() {
+        if !self.path.cluster.has_read_catalog() {
             return Some(CATALOG_NOT_IN_FORCE.to_owned());
         }
         self.sources.iter().find_map(|source| source.not_ready())
@@ -224,12 +226,12 @@ impl LocalStatus {
 
     /// Names the likely cause of some of `shard_count` shards having no leader.
     fn explain_missing_leaders(&self, leaderless: &[u64], shard_count: usize) -> String {
-        if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
+        if let Some((node_id, refusal)) = self.path.replication.refusals().into_iter().next() {
             return format!("node {node_id} refuses this node: {refusal}");
         }
 
-        let local_id = self.cluster.node_id();
-        let links = self.replication.connectivity();
+        let local_id = self.path.cluster.node_id();
+        let links = self.path.replication.connectivity();
         let shut_out: Vec<u64> = links
             .broken
             .iter()
@@ -243,10 +245,11 @@ impl LocalStatus {
         }
 
         let unreached: Vec<u64> = self
+            .path
             .cluster
             .members()
             .into_keys()
-            .filter(|id| *id != local_id && !self.replication.is_connected(*id))
+            .filter(|id| *id != local_id && !self.path.replication.is_connected(*id))
             .collect();
         describe(leaderless, shard_count, &unreached)
     }
@@ -255,11 +258,11 @@ impl LocalStatus {
     /// This only counts if it cannot call half of the running nodes. Otherwise the fault is the
     /// leader's, and all its followers would leave their load balancer at once.
     fn cannot_call(&self, shards: &Replicas) -> Option<String> {
-        let others = self.replication.running_nodes();
+        let others = self.path.replication.running_nodes();
         let unreached: Vec<u64> = others
             .iter()
             .copied()
-            .filter(|id| !self.replication.can_call(*id))
+            .filter(|id| !self.path.replication.can_call(*id))
             .collect();
         if unreached.len() * 2 <= others.len() {
             return None;
@@ -276,7 +279,7 @@ impl LocalStatus {
     /// from another node does not count, so that load balancers keep using the node during the
     /// move.
     fn must_vote(&self, layout: &StoredLayout, shard: &ShardLayout) -> bool {
-        let local_id = self.cluster.node_id();
+        let local_id = self.path.cluster.node_id();
         if !shard.voters.contains(&local_id) {
             // In a cluster that is still growing to its first three nodes, every node is needed.
             let node = layout.nodes.get(&local_id);
@@ -326,7 +329,7 @@ impl LocalStatus {
 
         // The id of a new shard is the number of shards after its split.
         let child_id = parent_slots.shard_count;
-        let child = self.replication.shard(child_id);
+        let child = self.path.replication.shard(child_id);
         let can_vote = child.is_some_and(|child| child.is_established());
         if can_vote || layout.shards.contains_key(&child_id) {
             return None;
@@ -346,7 +349,7 @@ impl LocalStatus {
             }
         }
 
-        let cluster = self.cluster.info()?;
+        let cluster = self.path.cluster.info()?;
         let held = shards.keys().filter(|id| **id != CATALOG_SHARD).count();
         let missing = (cluster.first_shard_count as usize).saturating_sub(held);
         if missing == 0 {
@@ -365,16 +368,17 @@ impl LocalStatus {
     /// gets all its new replicas within seconds of rejoining.
     fn may_get_more_replicas(&self, cluster: &ClusterInfo, held: usize) -> bool {
         // The node may have been restarted before it got the first one.
-        let is_new = held == 0 || self.replication.node().starts == 1;
+        let is_new = held == 0 || self.path.replication.node().starts == 1;
         let has_just_joined = cluster.since.elapsed() < REPLICAS_BEGIN_WITHIN;
         is_new && has_just_joined && self.has_lost_data()
     }
 
     /// Whether the node has ever lost its data.
     fn has_lost_data(&self) -> bool {
-        self.cluster
+        self.path
+            .cluster
             .known_nodes()
-            .get(&self.cluster.node_id())
+            .get(&self.path.cluster.node_id())
             .is_some_and(|known| !known.replaced.is_empty())
     }
 }

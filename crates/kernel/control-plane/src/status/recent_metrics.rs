@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::Evaluators;
 use cirrus_gateway::{MethodMetrics, RequestContext};
 use cirrus_proto::Failure;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{FunctionCount, GetMetricsRequest, GetMetricsResponse, MetricsSample};
-use cirrus_routing::{Answers, ClusterView};
+use cirrus_routing::{Answers, RequestPath};
 use parking_lot::Mutex;
 
 use crate::Surveyor;
@@ -120,21 +119,15 @@ fn add_function(totals: &mut Vec<FunctionCount>, count: FunctionCount) {
 }
 
 pub(crate) struct RecentMetrics {
-    cluster: Arc<ClusterView>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     surveyor: Arc<Surveyor>,
     series: Mutex<Series>,
 }
 
 impl RecentMetrics {
-    pub(crate) fn new(
-        cluster: &Arc<ClusterView>,
-        evaluators: &Arc<Evaluators>,
-        surveyor: &Arc<Surveyor>,
-    ) -> Self {
+    pub(crate) fn new(path: &RequestPath, surveyor: &Arc<Surveyor>) -> Self {
         RecentMetrics {
-            cluster: cluster.clone(),
-            evaluators: evaluators.clone(),
+            path: path.clone(),
             surveyor: surveyor.clone(),
             series: Mutex::default(),
         }
@@ -144,7 +137,7 @@ impl RecentMetrics {
     /// same times, so their samples add up.
     pub(crate) async fn sample(&self, methods: Vec<&'static MethodMetrics>) {
         loop {
-            let now_ms = self.cluster.now_ms();
+            let now_ms = self.path.cluster.now_ms();
             // The next multiple of the interval that is strictly in the future.
             let at_ms = (now_ms + 1).next_multiple_of(INTERVAL_MS);
             tokio::time::sleep(Duration::from_millis(at_ms - now_ms)).await;
@@ -152,8 +145,8 @@ impl RecentMetrics {
             let mut series = self.series.lock();
             series.add(MetricsSample {
                 at_ms,
-                calls: self.evaluators.take_call_counts(),
-                functions: self.evaluators.take_function_counts(),
+                calls: self.path.evaluators.take_call_counts(),
+                functions: self.path.evaluators.take_function_counts(),
                 ..MetricsSample::default()
             });
             for method in &methods {
@@ -178,7 +171,11 @@ impl RecentMetrics {
 
         // The node that collects the samples chooses the minute for all.
         if request.with_functions && !context.is_forwarded {
-            let earliest_ms = self.cluster.now_ms().saturating_sub(FUNCTIONS_LISTED_MS);
+            let earliest_ms = self
+                .path
+                .cluster
+                .now_ms()
+                .saturating_sub(FUNCTIONS_LISTED_MS);
             request.since_ms = request.since_ms.max(earliest_ms);
         }
 

@@ -12,8 +12,8 @@ use cirrus_proto::v1::{
     GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::{Node, Recipient, Replication};
-use cirrus_routing::{Answers, ClusterView, PeerClient, ask_all};
+use cirrus_replication::{Node, Recipient};
+use cirrus_routing::{Answers, RequestPath, ask_all};
 use tokio::time::{Instant, timeout};
 
 use super::LocalStatus;
@@ -46,9 +46,7 @@ struct SharedSurvey {
 /// Asks all nodes for their status. The surveys for clients' requests run one at a time, so that a
 /// flood cannot keep all nodes busy.
 pub struct Surveyor {
-    cluster: Arc<ClusterView>,
-    replication: Arc<Replication>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     status: Arc<LocalStatus>,
     watcher: Arc<CatalogWatcher>,
     /// The number of surveys for clients' requests that have begun.
@@ -60,16 +58,12 @@ pub struct Surveyor {
 impl Surveyor {
     /// Creates a surveyor that has not asked any node yet.
     pub fn new(
-        cluster: &Arc<ClusterView>,
-        replication: &Arc<Replication>,
-        peers: &Arc<PeerClient>,
+        path: &RequestPath,
         status: &Arc<LocalStatus>,
         watcher: &Arc<CatalogWatcher>,
     ) -> Arc<Self> {
         Arc::new(Surveyor {
-            cluster: cluster.clone(),
-            replication: replication.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             status: status.clone(),
             watcher: watcher.clone(),
             begun: AtomicU64::new(0),
@@ -88,7 +82,7 @@ impl Surveyor {
 
     /// Returns the status of the whole cluster, with what is wrong in it.
     pub(super) fn judge(&self, survey: &Survey) -> StatusResponse {
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         let draft = Draft::new((*layout).clone(), survey.observed());
 
         let mut status = survey.merged();
@@ -102,9 +96,10 @@ impl Surveyor {
     /// catalog's leader has acknowledged. If the catalog has no leader, the layout stays as it is,
     /// so that operators can still look at it.
     pub async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
-        self.cluster.check_speaks_for_cluster()?;
+        self.path.cluster.check_speaks_for_cluster()?;
         let survey = self.shared_survey().await;
         let shard = self
+            .path
             .replication
             .shard(CATALOG_SHARD)
             .ok_or_else(no_catalog)?;
@@ -112,7 +107,7 @@ impl Surveyor {
             shard.wait_applied(report.applied_index, deadline).await?;
         }
         self.watcher.refresh().await?;
-        if self.cluster.members().is_empty() {
+        if self.path.cluster.members().is_empty() {
             Err(no_catalog())
         } else {
             Ok(survey)
@@ -142,19 +137,20 @@ impl Surveyor {
 
     /// Asks every node that this one can call.
     pub(crate) async fn survey(&self) -> Survey {
-        let complete_splits = self.cluster.layout().splits.len();
-        let mut linked = self.cluster.members();
-        linked.retain(|node_id, _| self.replication.can_call(*node_id));
+        let complete_splits = self.path.cluster.layout().splits.len();
+        let mut linked = self.path.cluster.members();
+        linked.retain(|node_id, _| self.path.replication.can_call(*node_id));
         let mut others = ask_all(linked, |node| self.status_of(node)).await.responses;
         // A different node may answer at a member's address.
         others.retain(|node_id, answer| answer.answering_node_id == *node_id);
 
         let first_shard_count = self
+            .path
             .cluster
             .info()
             .map_or(0, |membership| membership.first_shard_count);
         let local = self.status.detailed_status();
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         let parents = children_and_parents(&layout, first_shard_count)
             .skip(complete_splits)
             .collect();
@@ -168,7 +164,7 @@ impl Surveyor {
 
     async fn status_of(&self, node: Node) -> Result<StatusResponse, Failure> {
         let recipient = Recipient::from(&node);
-        let answer = timeout(ANSWER_TIMEOUT, self.peers.status(&recipient)).await;
+        let answer = timeout(ANSWER_TIMEOUT, self.path.peers.status(&recipient)).await;
         answer.map_err(Failure::internal)?
     }
 
@@ -178,7 +174,7 @@ impl Surveyor {
     /// A survey cannot tell them from a node that has just joined, since nobody has a link to that
     /// one yet.
     pub(crate) async fn absent_from(&self, address: &str) -> Vec<u64> {
-        let members = self.cluster.members().into_values();
+        let members = self.path.cluster.members().into_values();
         let mut node_ids: Vec<u64> = members
             .filter(|node| node.address == address)
             .map(|node| node.node_id)
@@ -195,12 +191,16 @@ impl Surveyor {
 
     /// Returns the id of the node that answers at an address, unless it is in another cluster.
     async fn node_at(&self, address: &str) -> Option<u64> {
-        let local = self.replication.greeting();
+        let local = self.path.replication.greeting();
         let request = GreetRequest {
             from: Some(local.clone()),
             ..GreetRequest::default()
         };
-        let answer = self.peers.greet(address, request, ANSWER_TIMEOUT).await;
+        let answer = self
+            .path
+            .peers
+            .greet(address, request, ANSWER_TIMEOUT)
+            .await;
         let greeting = answer.ok()?.from?;
 
         // A node that is still joining may not have stored the cluster's id yet.
@@ -216,19 +216,19 @@ impl Surveyor {
         request: &GetMetricsRequest,
     ) -> Answers<GetMetricsResponse> {
         let ask = |node: Node| async move {
-            if !self.replication.can_call(node.node_id) {
+            if !self.path.replication.can_call(node.node_id) {
                 return Err(Failure::new(
                     Reason::NoLeader,
                     "the node is unreachable; check `cirrus status`",
                 ));
             }
             let recipient = Recipient::from(&node);
-            let asking = self.peers.metrics(&recipient, request.clone());
+            let asking = self.path.peers.metrics(&recipient, request.clone());
             timeout(ANSWER_TIMEOUT, asking)
                 .await
                 .map_err(Failure::internal)?
         };
-        ask_all(self.cluster.other_members(), ask).await
+        ask_all(self.path.cluster.other_members(), ask).await
     }
 }
 

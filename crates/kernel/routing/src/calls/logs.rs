@@ -61,7 +61,7 @@ impl Calls {
     /// # Errors
     /// TOO_MANY_REQUESTS if too many clients follow the logs.
     pub fn follow_local_logs(&self, request: &FollowLogsRequest) -> Result<Messages, Failure> {
-        Ok(self.evaluators.logs(request)?.map(Ok).boxed())
+        Ok(self.path.evaluators.logs(request)?.map(Ok).boxed())
     }
 
     /// Streams the log lines of calls on all nodes. Ends when the receiver is dropped or, if the
@@ -81,12 +81,13 @@ impl Calls {
         node_id: u64,
         request: &FollowLogsRequest,
     ) -> Result<Messages, Failure> {
-        if node_id == self.cluster.node_id() {
+        if node_id == self.path.cluster.node_id() {
             return self.follow_local_logs(request);
         }
-        match self.cluster.members().get(&node_id) {
+        match self.path.cluster.members().get(&node_id) {
             Some(node) => {
-                self.peers
+                self.path
+                    .peers
                     .follow_local_logs(node.into(), request.clone())
                     .await
             }
@@ -116,7 +117,7 @@ async fn fan_in(
 ) {
     let (sender, mut updates) = mpsc::channel(MESSAGES_AHEAD);
     let mut tasks = JoinSet::new();
-    let mut followed: BTreeSet<u64> = calls.cluster.members().into_keys().collect();
+    let mut followed: BTreeSet<u64> = calls.path.cluster.members().into_keys().collect();
     let follow = |node_id, request: FollowLogsRequest| {
         follow_node(calls.clone(), node_id, request, sender.clone())
     };
@@ -147,7 +148,7 @@ async fn fan_in(
                 }
             }
             _ = new_node_checks.tick(), if request.follow => {
-                for node_id in calls.cluster.members().into_keys() {
+                for node_id in calls.path.cluster.members().into_keys() {
                     if !followed.contains(&node_id) {
                         followed.insert(node_id);
                         tasks.spawn(follow(node_id, from_now_on(&request)));

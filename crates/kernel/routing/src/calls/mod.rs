@@ -4,7 +4,7 @@ mod logs;
 
 use std::sync::Arc;
 
-use cirrus_evaluator::{ErrorGroups, Evaluators};
+use cirrus_evaluator::ErrorGroups;
 use cirrus_proto::internal::v1::execute_request;
 use cirrus_proto::v1::{
     ListCallErrorsRequest, ListCallErrorsResponse, ListRunningCallsRequest,
@@ -13,45 +13,30 @@ use cirrus_proto::v1::{
 use futures::future::ok;
 use tokio::time::Instant;
 
-use crate::peers::PeerClient;
-use crate::router::Router;
-use crate::view::ClusterView;
+use crate::RequestPath;
 
 /// Serves the requests about procedure calls that concern all nodes.
 pub struct Calls {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    evaluators: Arc<Evaluators>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
 }
 
 impl Calls {
     /// Creates the service, which asks the other nodes for their share of each answer.
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        evaluators: &Arc<Evaluators>,
-        peers: &Arc<PeerClient>,
-    ) -> Arc<Self> {
-        Arc::new(Calls {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            evaluators: evaluators.clone(),
-            peers: peers.clone(),
-        })
+    pub fn new(path: &RequestPath) -> Arc<Self> {
+        Arc::new(Calls { path: path.clone() })
     }
 
     /// Returns the calls running on this node, and its suspended procedures.
     pub fn local_running_calls(&self) -> ListRunningCallsResponse {
-        let calls = match self.router.shard_map() {
-            Ok(map) => self.evaluators.running(&map),
+        let calls = match self.path.router.shard_map() {
+            Ok(map) => self.path.evaluators.running(&map),
             // A node outside a cluster runs no calls.
             Err(_) => Vec::new(),
         };
         ListRunningCallsResponse {
             calls,
             unreachable_node_ids: Vec::new(),
-            suspended: self.evaluators.suspended(),
+            suspended: self.path.evaluators.suspended(),
         }
     }
 
@@ -61,8 +46,9 @@ impl Calls {
         let question = execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {});
         let local = self.local_running_calls();
         let answers = self
+            .path
             .peers
-            .ask_members(self.cluster.members(), &question, ok(local), deadline)
+            .ask_members(self.path.cluster.members(), &question, ok(local), deadline)
             .await;
 
         let mut all = ListRunningCallsResponse {
@@ -88,10 +74,11 @@ impl Calls {
         deadline: Instant,
     ) -> ListCallErrorsResponse {
         let question = execute_request::Kind::ListCallErrors(request.clone());
-        let local = self.evaluators.call_errors(&request.library);
+        let local = self.path.evaluators.call_errors(&request.library);
         let answers = self
+            .path
             .peers
-            .ask_members(self.cluster.members(), &question, ok(local), deadline)
+            .ask_members(self.path.cluster.members(), &question, ok(local), deadline)
             .await;
 
         let mut merged = ErrorGroups::default();

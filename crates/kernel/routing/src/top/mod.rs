@@ -11,21 +11,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_diagnosis::{short_name, visible_user};
-use cirrus_evaluator::{CallId, Evaluators};
+use cirrus_evaluator::CallId;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ExecuteRequest, NodeActivity, NodeTop, execute_request};
 use cirrus_proto::v1::{
     Activity, ActivityKind, KillActivityRequest, KillActivityResponse, KillCallRequest,
     KillCallResponse, RunningCall, TopNode, TopRequest, TopResponse,
 };
-use cirrus_replication::{Recipient, Replication};
+use cirrus_replication::Recipient;
 use futures::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use self::id::{ActivityId, LocalId};
-use crate::peers::{ANY_SHARD, PeerClient};
-use crate::router::Router;
-use crate::view::ClusterView;
+use crate::RequestPath;
+use crate::peers::ANY_SHARD;
 
 const WINDOW_MS_MAX: u32 = 20_000;
 const LIMIT_DEFAULT: usize = 10;
@@ -41,29 +40,13 @@ const REPORTED_MAX: usize = 1000;
 
 /// Serves `Cluster.Top`, `Cluster.KillActivity` and `Procedures.KillCall`.
 pub struct Top {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
-    evaluators: Arc<Evaluators>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
 }
 
 impl Top {
     /// Creates the service, which keeps nothing between requests.
-    pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-        evaluators: &Arc<Evaluators>,
-        peers: &Arc<PeerClient>,
-    ) -> Arc<Self> {
-        Arc::new(Top {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
-            evaluators: evaluators.clone(),
-            peers: peers.clone(),
-        })
+    pub fn new(path: &RequestPath) -> Arc<Self> {
+        Arc::new(Top { path: path.clone() })
     }
 
     /// Watches all nodes at once. The response names those that give no answer.
@@ -82,8 +65,14 @@ impl Top {
             let question = execute_request::Kind::Top(request);
             let watching = self.watch_node(request, node_deadline);
             let answers = self
+                .path
                 .peers
-                .ask_members(self.cluster.members(), &question, watching, node_deadline)
+                .ask_members(
+                    self.path.cluster.members(),
+                    &question,
+                    watching,
+                    node_deadline,
+                )
                 .await;
             let reports = Vec::from_iter(answers.responses.into_values());
 
@@ -92,7 +81,7 @@ impl Top {
                 limit => limit as usize,
             };
             let mut response = merge::reports(reports, limit);
-            let map = self.router.shard_map()?;
+            let map = self.path.router.shard_map()?;
             merge::name_shards(&mut response, &map);
             response.window_ms = request.window_ms;
             for (node_id, failure) in answers.failures {
@@ -114,14 +103,14 @@ impl Top {
     ) -> BoxFuture<'_, Result<NodeTop, Failure>> {
         Box::pin(async move {
             check_limits(request)?;
-            let window = self.evaluators.monitor().open_window()?;
-            let syncs = self.replication.watch_syncs();
+            let window = self.path.evaluators.monitor().open_window()?;
+            let syncs = self.path.replication.watch_syncs();
             if request.window_ms > 0 {
                 tokio::time::sleep(Duration::from_millis(request.window_ms.into())).await;
             }
             let tally = window.close();
 
-            let disk = self.replication.disk();
+            let disk = self.path.replication.disk();
             // The latency from before a failure would make the disk look healthy.
             let sync_latency = if disk.has_failed {
                 Duration::ZERO
@@ -129,7 +118,7 @@ impl Top {
                 disk.sync_latency
             };
             let node = TopNode {
-                node_id: self.cluster.node_id(),
+                node_id: self.path.cluster.node_id(),
                 requests: tally.requests,
                 sync_latency_us: sync_latency.as_micros() as u64,
                 disk_wait_ms: disk.wait.as_millis() as u64,
@@ -152,9 +141,9 @@ impl Top {
     }
 
     fn add_activities(&self, report: &mut NodeTop) -> Result<(), Failure> {
-        let monitor = self.evaluators.monitor();
-        let map = self.router.shard_map()?;
-        let calls = self.evaluators.running(&map);
+        let monitor = self.path.evaluators.monitor();
+        let map = self.path.router.shard_map()?;
+        let calls = self.path.evaluators.running(&map);
         let omitted = monitor.activity_count().saturating_sub(REPORTED_MAX);
 
         report.activities = monitor.activities(REPORTED_MAX);
@@ -165,11 +154,11 @@ impl Top {
     }
 
     async fn add_lock_waits(&self, report: &mut NodeTop, deadline: Instant) {
-        let node_id = self.cluster.node_id();
+        let node_id = self.path.cluster.node_id();
         let now = Instant::now();
         let shard_deadline = now + SHARD_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
 
-        let shards = self.replication.led_shards();
+        let shards = self.path.replication.led_shards();
         let mut questions = Vec::new();
         for shard in shards.values() {
             questions.push(shard.lock_waits(shard_deadline));
@@ -239,12 +228,12 @@ impl Top {
     ) -> BoxFuture<'_, Result<KillActivityResponse, Failure>> {
         Box::pin(async move {
             let ActivityId { node_id, local } = ActivityId::parse(&request.id)?;
-            if node_id == self.cluster.node_id() {
+            if node_id == self.path.cluster.node_id() {
                 let killed = self.kill_here(local, deadline).await?;
                 return Ok(KillActivityResponse { killed });
             }
 
-            let members = self.cluster.members();
+            let members = self.path.cluster.members();
             let node = match members.get(&node_id) {
                 Some(node) if may_forward => node,
                 _ => {
@@ -259,21 +248,24 @@ impl Top {
                 shard_id: ANY_SHARD,
                 kind: Some(execute_request::Kind::KillActivity(request)),
             };
-            let answer = self.peers.execute(&recipient, kill, deadline).await?;
+            let answer = self.path.peers.execute(&recipient, kill, deadline).await?;
             answer.kind.try_into()
         })
     }
 
     async fn kill_here(&self, id: LocalId, deadline: Instant) -> Result<bool, Failure> {
         let killed = match id {
-            LocalId::Call(call_id) => self.evaluators.kill(&call_id, &*self.router.shard_map()?),
-            LocalId::Registered(number) => self.evaluators.monitor().kill(number),
-            LocalId::Waiter { shard_id, number } => match self.replication.shard(shard_id) {
+            LocalId::Call(call_id) => self
+                .path
+                .evaluators
+                .kill(&call_id, &*self.path.router.shard_map()?),
+            LocalId::Registered(number) => self.path.evaluators.monitor().kill(number),
+            LocalId::Waiter { shard_id, number } => match self.path.replication.shard(shard_id) {
                 Some(shard) => shard.kill_waiter(number, deadline).await?,
                 None => None,
             },
         };
-        self.router.confirm_kill(killed, deadline).await
+        self.path.router.confirm_kill(killed, deadline).await
     }
 }
 

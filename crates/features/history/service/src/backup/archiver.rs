@@ -15,8 +15,8 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::NodeDetails;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
-use cirrus_replication::{Replication, Shard};
-use cirrus_routing::{ClusterView, PeerClient, REQUEST_TIMEOUT};
+use cirrus_replication::Shard;
+use cirrus_routing::{REQUEST_TIMEOUT, RequestPath};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -244,9 +244,7 @@ impl Reports {
 /// This node's progress for each URL to which the cluster writes.
 pub struct Archivers {
     pub(super) stores: Stores,
-    cluster: Arc<ClusterView>,
-    replication: Arc<Replication>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     archivers: Mutex<BTreeMap<ArchiveKey, Arc<Archiver>>>,
     /// What is late in the cluster's archive, if anything is.
     pub(super) delay_problem: Mutex<Option<String>>,
@@ -256,17 +254,10 @@ pub struct Archivers {
 
 impl Archivers {
     /// Creates it without progress for any URL.
-    pub fn new(
-        stores: Stores,
-        cluster: &Arc<ClusterView>,
-        replication: &Arc<Replication>,
-        peers: &Arc<PeerClient>,
-    ) -> Arc<Self> {
+    pub fn new(stores: Stores, path: &RequestPath) -> Arc<Self> {
         Arc::new(Archivers {
             stores,
-            cluster: cluster.clone(),
-            replication: replication.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             archivers: Mutex::default(),
             delay_problem: Mutex::default(),
             resumption_problem: Mutex::default(),
@@ -301,8 +292,9 @@ impl Archivers {
         let question = execute_request::Kind::Archiving(request);
         let own_answer = async { Ok(self.describe_archiving(request)) };
         let answers = self
+            .path
             .peers
-            .ask_members(self.cluster.members(), &question, own_answer, deadline)
+            .ask_members(self.path.cluster.members(), &question, own_answer, deadline)
             .await;
 
         let mut reports = Reports::default();
@@ -339,7 +331,8 @@ impl Archivers {
 
     /// Returns an archiver's entry in the current catalog.
     pub(super) fn target_of(&self, archiver: &Archiver) -> Option<BackupTarget> {
-        self.cluster
+        self.path
+            .cluster
             .backups()
             .targets
             .iter()
@@ -348,7 +341,7 @@ impl Archivers {
     }
 
     pub(super) fn led_shards(&self) -> BTreeMap<u32, Arc<Shard>> {
-        self.replication.led_shards()
+        self.path.replication.led_shards()
     }
 
     /// Describes the progress of the shards that this node leads.
@@ -387,8 +380,8 @@ impl Archivers {
 
 impl HealthSource for Archivers {
     fn describe(&self, details: &mut NodeDetails) {
-        let id = self.cluster.node_id();
-        let backups = self.cluster.backups();
+        let id = self.path.cluster.node_id();
+        let backups = self.path.cluster.backups();
         let archive_key = backups.archive().map(ArchiveKey::of);
         let archivers = self.archivers.lock().clone();
 

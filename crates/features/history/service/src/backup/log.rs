@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
-use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
+use cirrus_routing::{REQUEST_TIMEOUT, RequestPath};
 use prost::Message as _;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
@@ -62,9 +62,7 @@ impl Default for Permits {
 
 /// What the shards share that are due at the same time.
 pub(super) struct Round {
-    pub(super) cluster: Arc<ClusterView>,
-    pub(super) router: Arc<Router>,
-    pub(super) reader: Arc<ReplicaReader>,
+    pub(super) path: RequestPath,
     pub(super) archiver: Arc<Archiver>,
     pub(super) permits: Arc<Permits>,
     pub(super) target: BackupTarget,
@@ -102,7 +100,7 @@ impl Round {
     /// Archives all changes that the shard has acknowledged, and reports that.
     async fn catch_up(&self, shard: &Shard, progress: &mut ShardProgress) -> Result<(), Failure> {
         // The time is read first, so that the log's end has all that was acknowledged before it.
-        let until_ms = self.cluster.now_ms();
+        let until_ms = self.path.cluster.now_ms();
         let last_index = self.last_index(shard).await?;
         let ShardNotes { log, base } = self.archiver.notes(shard).await?;
         let log = self.resume(shard, log).await?;
@@ -227,7 +225,7 @@ impl Round {
     /// Returns the index up to which a shard's log has all acknowledged changes.
     async fn last_index(&self, shard: &Shard) -> Result<u64, Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let end = self.reader.own_log_end(shard, deadline).await?;
+        let end = self.path.reader.own_log_end(shard, deadline).await?;
         Ok(end.index)
     }
 
@@ -276,7 +274,7 @@ impl Round {
     /// Starts to archive a shard's log from its current position, without continuing earlier
     /// segments. `bytes` is the size of those segments.
     async fn begin(&self, shard: &Shard, bytes: u64) -> Result<ArchivedLogProgress, Failure> {
-        let until_ms = self.cluster.now_ms();
+        let until_ms = self.path.cluster.now_ms();
         // The start is stored twice on purpose. The first command makes all replicas stop purging
         // their logs, so they are sure to keep the entries after the second start.
         self.begin_at(shard, shard.position(), bytes, until_ms)
@@ -294,7 +292,7 @@ impl Round {
         until_ms: u64,
     ) -> Result<ArchivedLogProgress, Failure> {
         let archive_id = self.target.archive_id;
-        let start = self.cluster.with_slots(start);
+        let start = self.path.cluster.with_slots(start);
         let backups_version = self.backups_version;
         let log = ArchivedLogProgress {
             archive_id,
@@ -314,10 +312,10 @@ impl Round {
         let mut next = *cursor;
         let mut bytes = 0;
         while next.index < last_index && bytes < SEGMENT_BYTES {
-            let part = self.reader.read_replicas(&next).await?;
+            let part = self.path.reader.read_replicas(&next).await?;
             if part.last_index == next.index {
                 // The replica that answered lacks entries that this node has applied as the leader.
-                return Err(self.router.elsewhere(cursor.shard_id));
+                return Err(self.path.router.elsewhere(cursor.shard_id));
             }
             bytes += part.encoded_len();
             next.finish(&part);

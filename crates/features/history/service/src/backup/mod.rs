@@ -34,7 +34,7 @@ use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, log_failure};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{BackupTarget, StoredBackups};
 use cirrus_replication::Shard;
-use cirrus_routing::{ClusterView, ReplicaReader, Router};
+use cirrus_routing::RequestPath;
 use metrics::Unit;
 use tokio::time::Instant;
 
@@ -51,9 +51,7 @@ const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 /// The task that starts and stops the tasks for each URL as the catalog changes.
 pub struct BackupSupervisor {
     keys: Keys,
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
     archivers: Arc<Archivers>,
     backups: Arc<Backups>,
     running: BTreeMap<ArchiveKey, Tasks>,
@@ -65,18 +63,14 @@ impl BackupSupervisor {
     /// Creates the task. It does nothing until it is started.
     pub fn new(
         keys: Keys,
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        reader: &Arc<ReplicaReader>,
+        path: &RequestPath,
         archivers: &Arc<Archivers>,
         backups: &Arc<Backups>,
     ) -> Self {
         describe_metrics();
         BackupSupervisor {
             keys,
-            cluster: cluster.clone(),
-            router: router.clone(),
-            reader: reader.clone(),
+            path: path.clone(),
             archivers: archivers.clone(),
             backups: backups.clone(),
             running: BTreeMap::new(),
@@ -88,22 +82,18 @@ impl BackupSupervisor {
     fn start_tasks(&self, target: &BackupTarget) -> Tasks {
         let BackupSupervisor {
             keys,
-            cluster,
-            router,
-            reader,
+            path,
             archivers,
             backups,
             ..
         } = self;
         let tasks = Tasks::default();
         let archiver = archivers.archiver(target);
-        tasks.start(LogArchiving::new(
-            cluster, router, reader, archivers, &archiver,
-        ));
-        tasks.start(BaseCopy::new(cluster, archivers, &archiver));
+        tasks.start(LogArchiving::new(path, archivers, &archiver));
+        tasks.start(BaseCopy::new(&path.cluster, archivers, &archiver));
         tasks.start(Coordinator::new(
             keys.clone(),
-            cluster,
+            &path.cluster,
             archivers,
             &archiver,
             backups,
@@ -114,7 +104,7 @@ impl BackupSupervisor {
     /// Makes a shard forget the archives that are no longer backup targets. A shard keeps the log
     /// entries that one of its archives still lacks, so it could otherwise never purge its log.
     async fn forget_unused(&self, shard: &Shard) -> Result<(), Failure> {
-        let backups = self.cluster.backups();
+        let backups = self.path.cluster.backups();
         let archived_logs = shard.read_state(archiving::logs).await?;
 
         for log in archived_logs {
@@ -147,7 +137,7 @@ impl BackupSupervisor {
             .map_or(0, |schedule| schedule.every_ms);
 
         let seconds_since = |at_ms: Option<u64>| match at_ms {
-            Some(at_ms) => self.cluster.now_ms().saturating_sub(at_ms) as f64 / 1000.0,
+            Some(at_ms) => self.path.cluster.now_ms().saturating_sub(at_ms) as f64 / 1000.0,
             None => 0.0,
         };
         metrics::gauge!("cirrus_archive_lag_seconds").set(seconds_since(archived_until_ms));
@@ -158,12 +148,12 @@ impl BackupSupervisor {
     /// Says what is late in the cluster's archive, if anything is.
     fn describe_delay(&self, backups: &StoredBackups) -> Option<String> {
         if let Some(archive) = backups.archive() {
-            return delay::describe(&self.cluster, archive, self.archived_until_ms(archive));
+            return delay::describe(&self.path.cluster, archive, self.archived_until_ms(archive));
         }
 
         // All nodes know of an interruption, and one report is enough.
         let interrupted = backups.interrupted.as_ref()?;
-        let leads_catalog = self.cluster.leads_catalog();
+        let leads_catalog = self.path.cluster.leads_catalog();
         leads_catalog.then(|| self.archivers.describe_interruption(interrupted))
     }
 
@@ -175,7 +165,7 @@ impl BackupSupervisor {
         } else if self.resumption.is_none() {
             let tasks = Tasks::default();
             tasks.start(Resumption {
-                cluster: self.cluster.clone(),
+                cluster: self.path.cluster.clone(),
                 archivers: self.archivers.clone(),
                 backups: self.backups.clone(),
             });
@@ -192,7 +182,7 @@ impl BackupSupervisor {
         // leader knows that.
         let audited_ms = archiver.restorable.lock().until_ms;
         let restorable_ms = audited_ms.max(target.last_completed_at_ms);
-        let has_problem = self.cluster.leads_catalog() && !archiver.problems().is_empty();
+        let has_problem = self.path.cluster.leads_catalog() && !archiver.problems().is_empty();
         let interrupted_at_ms = (has_problem && restorable_ms > 0).then_some(restorable_ms);
 
         let shards = archiver.shards.lock();
@@ -230,7 +220,7 @@ impl Task for BackupSupervisor {
     const CADENCE: Cadence = Cadence::every_ms(200).at_once();
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let backups = self.cluster.backups();
+        let backups = self.path.cluster.backups();
         self.follow_targets(&backups.targets);
         self.follow_interruption(&backups);
         self.record_metrics(&backups);

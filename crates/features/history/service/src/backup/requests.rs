@@ -18,7 +18,7 @@ use cirrus_proto::v1::{
     StopBackupsResponse,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_routing::RequestPath;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -198,8 +198,7 @@ fn target_status(target: BackupTarget, reports: Reports) -> BackupTargetStatus {
 /// Serves operators' requests about backups, and changes the catalog's record of them.
 pub struct Backups {
     stores: Stores,
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
+    path: RequestPath,
     surveyor: Arc<Surveyor>,
     archivers: Arc<Archivers>,
     /// Limits how many new places for backups are being read.
@@ -210,15 +209,13 @@ impl Backups {
     /// Creates the service. The tasks of the supervisor write the files.
     pub fn new(
         stores: Stores,
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
+        path: &RequestPath,
         surveyor: &Arc<Surveyor>,
         archivers: &Arc<Archivers>,
     ) -> Arc<Self> {
         Arc::new(Backups {
             stores,
-            cluster: cluster.clone(),
-            router: router.clone(),
+            path: path.clone(),
             surveyor: surveyor.clone(),
             archivers: archivers.clone(),
             claims: Arc::new(Semaphore::new(CLAIMS_MAX)),
@@ -237,11 +234,11 @@ impl Backups {
         let CreateBackupRequest { url, full, once } = request;
         let url = normal_url(&url)?;
         self.surveyor.catch_up(deadline).await?;
-        self.cluster.check_knows_cluster()?;
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_knows_cluster()?;
+        self.path.cluster.check_not_restoring(None)?;
         // Only the error matters here: a request should be refused before `claim` writes to the
         // URL.
-        is_archive(&self.cluster.backups(), &url, once)?;
+        is_archive(&self.path.cluster.backups(), &url, once)?;
 
         let Ok(claimed) = tokio::time::timeout_at(deadline, self.claim(&url, full)).await else {
             let text = format!(
@@ -256,7 +253,7 @@ impl Backups {
             full,
             automatic: false,
         };
-        let now_ms = self.cluster.now_ms();
+        let now_ms = self.path.cluster.now_ms();
         self.change_backups(deadline, move |backups, events| {
             let is_archive = is_archive(backups, &url, once)?;
             check_is_no_copy(backups, &url, claim.archive_id)?;
@@ -298,7 +295,7 @@ impl Backups {
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
 
-            let mut backups = StoredBackups::clone(&self.cluster.backups());
+            let mut backups = StoredBackups::clone(&self.path.cluster.backups());
             let mut events = Vec::new();
             // Store even a record that has not changed. Only the catalog's leader can confirm that
             // it is the current one.
@@ -328,7 +325,8 @@ impl Backups {
             backups: Some(backups),
             events: events.clone(),
         }));
-        self.router
+        self.path
+            .router
             .command(CATALOG_SHARD, command, deadline, true)
             .await?;
 
@@ -343,8 +341,8 @@ impl Backups {
     /// Unless `may_be_emptied`, also refuses a URL that is a backup target but has lost its marker.
     pub(super) async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<Claim, Failure> {
         let archive = self.stores.open(url).await?;
-        let cluster_id = self.cluster.require_info()?.cluster_id.clone();
-        let (history_id, recoveries) = self.cluster.history_id_and_recoveries()?;
+        let cluster_id = self.path.cluster.require_info()?.cluster_id.clone();
+        let (history_id, recoveries) = self.path.cluster.history_id_and_recoveries()?;
         let mut marker = ArchiveMarker {
             cluster_id,
             history_id,
@@ -362,13 +360,13 @@ impl Backups {
         }
 
         // Most likely, a share is not mounted, and the backup would go to the node's own disk.
-        let backups = self.cluster.backups();
+        let backups = self.path.cluster.backups();
         let is_in_use = backups.targets.iter().any(|target| target.url == url);
         if is_in_use && !may_be_emptied {
             return Err(archive.not_found());
         }
 
-        marker.origin = self.cluster.layout().origin().cloned();
+        marker.origin = self.path.cluster.layout().origin().cloned();
         marker.archive_id = rand::random::<u64>().max(1);
         archive.begin(&marker).await?;
         Ok(Claim {
@@ -402,7 +400,7 @@ impl Backups {
         deadline: Instant,
     ) -> Result<GetBackupStatusResponse, Failure> {
         self.surveyor.catch_up(deadline).await?;
-        let backups = StoredBackups::clone(&self.cluster.backups());
+        let backups = StoredBackups::clone(&self.path.cluster.backups());
 
         let request = ArchivingRequest {
             is_completing: false,
@@ -427,7 +425,7 @@ impl Backups {
             targets.push(target_status(stopped, reports));
         }
 
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         Ok(GetBackupStatusResponse {
             targets,
             recent: backups.recent,

@@ -10,7 +10,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::BackupTarget;
 use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
 use cirrus_replication::Shard;
-use cirrus_routing::{ClusterView, ReplicaReader, Router};
+use cirrus_routing::RequestPath;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -77,9 +77,7 @@ impl ShardRounds {
 
 /// The task that writes the log to one URL.
 pub(super) struct LogArchiving {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
     archivers: Arc<Archivers>,
     archiver: Arc<Archiver>,
     permits: Arc<Permits>,
@@ -88,16 +86,12 @@ pub(super) struct LogArchiving {
 
 impl LogArchiving {
     pub(super) fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        reader: &Arc<ReplicaReader>,
+        path: &RequestPath,
         archivers: &Arc<Archivers>,
         archiver: &Arc<Archiver>,
     ) -> Self {
         LogArchiving {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            reader: reader.clone(),
+            path: path.clone(),
             archivers: archivers.clone(),
             archiver: archiver.clone(),
             permits: Arc::default(),
@@ -155,7 +149,7 @@ impl Task for LogArchiving {
     const CADENCE: Cadence = Cadence::every_ms(100);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let backups = self.cluster.backups();
+        let backups = self.path.cluster.backups();
         let shards = self.archivers.led_shards();
         let target = backups
             .targets
@@ -168,9 +162,7 @@ impl Task for LogArchiving {
         self.note_ended_rounds();
 
         let round = Arc::new(Round {
-            cluster: self.cluster.clone(),
-            router: self.router.clone(),
-            reader: self.reader.clone(),
+            path: self.path.clone(),
             archiver: self.archiver.clone(),
             permits: self.permits.clone(),
             target: target.clone(),
@@ -178,7 +170,8 @@ impl Task for LogArchiving {
             archive: OnceCell::new(),
         });
         let awaited = std::mem::take(&mut *self.archiver.awaited.lock());
-        let interval = Duration::from_millis(self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS));
+        let interval =
+            Duration::from_millis(self.path.cluster.layout().setting(&ARCHIVE_INTERVAL_MS));
 
         // Both maps have the same shards, in the same order.
         for (shard, rounds) in shards.values().zip(self.states.values_mut()) {

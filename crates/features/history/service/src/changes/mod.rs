@@ -24,7 +24,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::cipher::Sealer as _;
 use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{FollowRequest, SlotRange};
-use cirrus_routing::{ClusterView, ReplicaReader};
+use cirrus_routing::RequestPath;
 
 use self::filter::Filter;
 use self::subscription::{Beginning, Delivery, HasRoom, Sources, Subscription};
@@ -39,14 +39,9 @@ pub struct ChangeFeed {
 
 impl ChangeFeed {
     /// Creates a feed without subscribers.
-    pub fn new(
-        keys: Keys,
-        cluster: &Arc<ClusterView>,
-        reader: &Arc<ReplicaReader>,
-        archivers: &Arc<Archivers>,
-    ) -> Arc<Self> {
+    pub fn new(keys: Keys, path: &RequestPath, archivers: &Arc<Archivers>) -> Arc<Self> {
         Arc::new(ChangeFeed {
-            sources: Sources::new(keys, cluster, reader, archivers),
+            sources: Sources::new(keys, path, archivers),
         })
     }
 
@@ -66,25 +61,24 @@ impl ChangeFeed {
     ) -> Result<Subscription, Failure> {
         let Sources {
             keys,
-            cluster,
-            reader,
+            path,
             archivers,
             ..
         } = &*self.sources;
-        cluster.check_knows_cluster()?;
-        cluster.check_not_restoring(None)?;
+        path.cluster.check_knows_cluster()?;
+        path.cluster.check_not_restoring(None)?;
 
         let holder = match holder_of {
             Some(user) => keys.ring()?.and_then(|ring| ring.generation_of(user)),
             None => None,
         };
-        let filter = Filter::new(&request, has_databases, holder, cluster.sql_limits())?;
+        let filter = Filter::new(&request, has_databases, holder, path.cluster.sql_limits())?;
         let branch = self.sources.branch()?;
         let slot = filter.slot();
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         if request.until_now {
             // The stream ends with the logs, which must have all acknowledged transactions by then.
-            await_unlocks(reader, is_wanted, u64::MAX).await?;
+            await_unlocks(&path.reader, is_wanted, u64::MAX).await?;
         }
 
         let beginning = match request.start {
@@ -97,7 +91,7 @@ impl ChangeFeed {
                 }
             }
             Some(Start::SinceMs(since_ms)) => {
-                let log = LogReader::new(cluster, reader, archivers);
+                let log = LogReader::new(path, archivers);
                 let start = log.start_at(since_ms, is_wanted).await?;
                 Beginning {
                     cursors: start.cursors,
@@ -107,7 +101,7 @@ impl ChangeFeed {
                 }
             }
             _ => Beginning {
-                cursors: reader.log_ends(is_wanted).await?,
+                cursors: path.reader.log_ends(is_wanted).await?,
                 is_now: true,
                 ..Beginning::default()
             },

@@ -15,7 +15,7 @@ use cirrus_platform::retry::Retries;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{LogCursor, LoggedProposal};
 use cirrus_proto::v1::{Change, FollowResponse};
-use cirrus_routing::{ClusterView, ReplicaReader};
+use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -54,8 +54,7 @@ pub type HasRoom = Box<dyn Fn() -> bool + Send + Sync>;
 /// What all subscriptions of a node share.
 pub(super) struct Sources {
     pub(super) keys: Keys,
-    pub(super) cluster: Arc<ClusterView>,
-    pub(super) reader: Arc<ReplicaReader>,
+    pub(super) path: RequestPath,
     pub(super) archivers: Arc<Archivers>,
     feeds: Feeds,
     unsent: Arc<Unsent>,
@@ -63,12 +62,7 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    pub(super) fn new(
-        keys: Keys,
-        cluster: &Arc<ClusterView>,
-        reader: &Arc<ReplicaReader>,
-        archivers: &Arc<Archivers>,
-    ) -> Arc<Sources> {
+    pub(super) fn new(keys: Keys, path: &RequestPath, archivers: &Arc<Archivers>) -> Arc<Sources> {
         metrics::describe_gauge!(
             "cirrus_watchers",
             "Open watches and other streams of changes, including the streams that live queries \
@@ -78,15 +72,11 @@ impl Sources {
             "cirrus_watcher_log_reads_total",
             "Reads of the Raft log or the archive for watchers that have fallen behind."
         );
-        let cluster = cluster.clone();
-        let reader = reader.clone();
-        let archivers = archivers.clone();
         Arc::new(Sources {
             keys,
-            cluster,
-            feeds: Feeds::new(&reader),
-            reader,
-            archivers,
+            path: path.clone(),
+            archivers: archivers.clone(),
+            feeds: Feeds::new(&path.reader),
             unsent: Default::default(),
             subscriptions: Default::default(),
         })
@@ -95,8 +85,8 @@ impl Sources {
     /// Returns an id for this cluster's current history, which changes with each recovery. Log
     /// indexes, and so the positions of streams, are only valid within one history.
     pub(super) fn branch(&self) -> Result<String, Failure> {
-        let cluster_id = &self.cluster.require_info()?.cluster_id;
-        Ok(match self.cluster.history_id_and_recoveries()? {
+        let cluster_id = &self.path.cluster.require_info()?.cluster_id;
+        Ok(match self.path.cluster.history_id_and_recoveries()? {
             // The positions that an earlier version has sent stay valid.
             (0, recoveries) => format!("{cluster_id:.8}.{recoveries}"),
             (history_id, recoveries) => format!("{cluster_id:.8}.{recoveries}.{history_id:x}"),
@@ -208,7 +198,7 @@ impl Subscription {
             waiting: FuturesUnordered::new(),
             sending: None,
             needs_room: false,
-            reader: LogReader::new(&sources.cluster, &sources.reader, &sources.archivers),
+            reader: LogReader::new(&sources.path, &sources.archivers),
             unpaid: Duration::ZERO,
         };
 
@@ -388,7 +378,7 @@ impl Subscription {
         let needs_new_entry = followed.subscriber.is_some() || followed.last_index.is_some();
         let index = cursor.index + u64::from(needs_new_entry);
         let needs_end = self.until_now && followed.last_index.is_none();
-        let reader = self.sources.reader.clone();
+        let reader = self.sources.path.reader.clone();
 
         Box::pin(async move {
             // A stream that ends by itself needs no feed, and so no position to begin one.
@@ -444,7 +434,12 @@ impl Subscription {
 
         let reading = async {
             if self.until_now && followed.last_index.is_none() {
-                let last_index = self.sources.reader.log_end_after(&followed.cursor).await?;
+                let last_index = self
+                    .sources
+                    .path
+                    .reader
+                    .log_end_after(&followed.cursor)
+                    .await?;
                 followed.last_index = Some(last_index);
             }
             let Some(applied) = applied.map_err(|failure| *failure)? else {

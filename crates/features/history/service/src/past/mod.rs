@@ -18,7 +18,7 @@ use cirrus_proto::v1::{
     SlotRange,
 };
 use cirrus_proto::{Failure, Reason, time_with_ms};
-use cirrus_routing::{ClusterView, ReplicaReader};
+use cirrus_routing::RequestPath;
 use cirrus_sql::{Databases, Request};
 use cirrus_sql_evaluator::{database_id, results, statements};
 
@@ -58,23 +58,16 @@ fn precedes(manifest: &Manifest, slot: SlotRange, moment: Moment) -> bool {
 /// Reads keys, databases and users as they were at a moment.
 pub struct Past {
     keys: Keys,
-    cluster: Arc<ClusterView>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
     archivers: Arc<Archivers>,
 }
 
 impl Past {
     /// Creates a reader of the past.
-    pub fn new(
-        keys: Keys,
-        cluster: &Arc<ClusterView>,
-        reader: &Arc<ReplicaReader>,
-        archivers: &Arc<Archivers>,
-    ) -> Arc<Self> {
+    pub fn new(keys: Keys, path: &RequestPath, archivers: &Arc<Archivers>) -> Arc<Self> {
         Arc::new(Past {
             keys,
-            cluster: cluster.clone(),
-            reader: reader.clone(),
+            path: path.clone(),
             archivers: archivers.clone(),
         })
     }
@@ -90,7 +83,7 @@ impl Past {
     ) -> Result<HistoryGetResponse, Failure> {
         let key = request.key;
         let moment = self.checked_moment(request.moment)?;
-        check_key(&key, &self.cluster.limits())?;
+        check_key(&key, &self.path.cluster.limits())?;
 
         let owner = routing_key(&key);
         let only = Selection {
@@ -119,8 +112,8 @@ impl Past {
     {
         let id = database_id(named_database(request.database.as_ref())?);
         let moment = self.checked_moment(request.moment)?;
-        id.check(self.cluster.sql_limits())?;
-        cirrus_kv::statements(&request.statements, &self.cluster.limits())?;
+        id.check(self.path.cluster.sql_limits())?;
+        cirrus_kv::statements(&request.statements, &self.path.cluster.limits())?;
         let statements = statements(&request.statements, false)?;
 
         let only = Selection {
@@ -130,7 +123,7 @@ impl Past {
         let mut excerpt = Excerpt::of_one(&id.user, SlotRange::of_user(&id.user), moment, only);
         self.read_past(&mut excerpt).await?;
 
-        let limits = *self.cluster.sql_limits();
+        let limits = *self.path.cluster.sql_limits();
         Ok(move || {
             let found = Databases::new(limits)?.query(
                 excerpt.data(&id.user)?,
@@ -147,7 +140,7 @@ impl Past {
     /// names a change has its time from the shard, whose clock may be ahead.
     pub(crate) fn checked_moment(&self, moment: Option<Moment>) -> Result<Moment, Failure> {
         // Until a restore is complete, the history is that of its loading.
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_not_restoring(None)?;
 
         let moment = moment.ok_or_else(|| {
             Failure::invalid_field(
@@ -156,7 +149,7 @@ impl Past {
                  milliseconds",
             )
         })?;
-        let now_ms = self.cluster.now_ms();
+        let now_ms = self.path.cluster.now_ms();
         if moment.before.is_none() && moment.at_ms > now_ms + FUTURE_MS_MAX {
             let problem = format!(
                 "{} is in the future; the cluster's current time is {}. Check the time zone",
@@ -170,8 +163,8 @@ impl Past {
 
     /// Returns the cluster's archive.
     pub(crate) async fn archive(&self) -> Result<Archive, Failure> {
-        self.cluster.check_knows_cluster()?;
-        let backups = self.cluster.backups();
+        self.path.cluster.check_knows_cluster()?;
+        let backups = self.path.cluster.backups();
         let Some(target) = backups.archive() else {
             return Err(Failure::new(
                 Reason::HistoryPurged,
@@ -212,7 +205,7 @@ impl Past {
     }
 
     pub(crate) fn log_reader(&self) -> LogReader {
-        LogReader::new(&self.cluster, &self.reader, &self.archivers)
+        LogReader::new(&self.path, &self.archivers)
     }
 
     /// Waits until the logs have all writes to the wanted slots that were committed up to a time.
@@ -221,7 +214,7 @@ impl Past {
         is_wanted: impl Fn(SlotRange) -> bool,
         until_ms: u64,
     ) -> Result<(), Failure> {
-        await_unlocks(&self.reader, is_wanted, until_ms).await
+        await_unlocks(&self.path.reader, is_wanted, until_ms).await
     }
 
     /// Fills an excerpt from the last backup before its moments.
@@ -238,7 +231,7 @@ impl Past {
             }
 
             // The backup's end is checked, since the chunks may be newer than the base's start.
-            self.reader.check_fits_log(&end_of(&shard)).await?;
+            self.path.reader.check_fits_log(&end_of(&shard)).await?;
             let ledger = self.read_base(excerpt, &archive, &base, &cursor).await?;
             self.replay_with(excerpt, vec![ShardReplay { cursor, ledger }])
                 .await?;
@@ -273,7 +266,13 @@ impl Past {
             ledger.apply(&pairs)?;
             filter.follow_index(&pairs);
             for batch in pairs.chunks(PAIRS_PER_YIELD) {
-                excerpt.apply(batch, None, start, &self.keys, self.cluster.sql_limits())?;
+                excerpt.apply(
+                    batch,
+                    None,
+                    start,
+                    &self.keys,
+                    self.path.cluster.sql_limits(),
+                )?;
                 tokio::task::yield_now().await;
             }
         }
@@ -289,6 +288,7 @@ impl Past {
         self.await_unlocks(|slots| excerpt.has_owner_in(slots), u64::MAX)
             .await?;
         let starts = self
+            .path
             .reader
             .log_ends(|slots| excerpt.has_owner_in(slots))
             .await?;
@@ -296,7 +296,14 @@ impl Past {
         for start in &starts {
             let users = excerpt.owners_in(start.slots);
             let are_few = (2..=SOUGHT_USERS_MAX).contains(&users.len());
-            if are_few && self.reader.read_head(start.shard_id).await?.has_tag_index() {
+            if are_few
+                && self
+                    .path
+                    .reader
+                    .read_head(start.shard_id)
+                    .await?
+                    .has_tag_index()
+            {
                 for user in users {
                     self.read_present_users(excerpt, start, vec![user]).await?;
                 }
@@ -350,7 +357,7 @@ impl Past {
         start: &LogCursor,
         request: ReadState,
     ) -> Result<(), Failure> {
-        let mut scan = self.reader.scan(start.shard_id, request);
+        let mut scan = self.path.reader.scan(start.shard_id, request);
         while let Some(pairs) = scan.next_page().await? {
             if scan.slots != start.slots {
                 return Err(Failure::new(
@@ -362,7 +369,7 @@ impl Past {
                 ));
             }
 
-            let limits = self.cluster.sql_limits();
+            let limits = self.path.cluster.sql_limits();
             excerpt.apply(&pairs, None, start, &self.keys, limits)?;
         }
         Ok(())
@@ -370,7 +377,7 @@ impl Past {
 
     /// Whether a cursor is at a gap in the archive that began after a time.
     async fn is_gap_after(&self, at_ms: u64, cursor: &LogCursor) -> Result<bool, Failure> {
-        let backups = self.cluster.backups();
+        let backups = self.path.cluster.backups();
         let Some(target) = backups.archive() else {
             return Ok(false);
         };
@@ -425,8 +432,8 @@ impl Past {
         shard: &mut ShardReplay,
         pending: &mut Vec<ShardReplay>,
     ) -> Result<(), Failure> {
-        let limits = self.cluster.sql_limits();
-        let last_index = self.reader.log_end_after(&shard.cursor).await?;
+        let limits = self.path.cluster.sql_limits();
+        let last_index = self.path.reader.log_end_after(&shard.cursor).await?;
 
         // A split may take all owners away.
         while shard.cursor.index < last_index && !excerpt.owners_in(shard.cursor.slots).is_empty() {
@@ -454,7 +461,7 @@ impl Past {
 
             let replica_is_behind = segment.last_index == segment.after_index;
             if replica_is_behind {
-                self.reader.await_log(cursor, cursor.index + 1).await?;
+                self.path.reader.await_log(cursor, cursor.index + 1).await?;
             }
         }
         Ok(())

@@ -16,7 +16,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::Recipient;
-use cirrus_routing::{ClusterView, PeerClient, Router};
+use cirrus_routing::RequestPath;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -45,9 +45,7 @@ pub(super) struct Source {
 pub struct ChunkLoader {
     stores: Stores,
     key_source: KeySource,
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    peers: Arc<PeerClient>,
+    path: RequestPath,
     source: tokio::sync::Mutex<Option<Arc<Source>>>,
     permits: Semaphore,
     /// On the catalog's leader: the nodes that have failed, and until when they get no chunk.
@@ -93,19 +91,11 @@ pub(super) fn bytes_of(request: &LoadChunk) -> u64 {
 }
 
 impl ChunkLoader {
-    pub(super) fn new(
-        stores: &Stores,
-        key_source: &KeySource,
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        peers: &Arc<PeerClient>,
-    ) -> ChunkLoader {
+    pub(super) fn new(stores: &Stores, key_source: &KeySource, path: &RequestPath) -> ChunkLoader {
         ChunkLoader {
             stores: stores.clone(),
             key_source: key_source.clone(),
-            cluster: cluster.clone(),
-            router: router.clone(),
-            peers: peers.clone(),
+            path: path.clone(),
             source: Default::default(),
             permits: Semaphore::new(CHUNKS_PER_NODE),
             excluded: Mutex::default(),
@@ -160,7 +150,7 @@ impl ChunkLoader {
         };
 
         // The outcomes come in order, so the count says exactly which chunks are loaded.
-        let at_once = CHUNKS_PER_NODE * self.cluster.members().len().max(1);
+        let at_once = CHUNKS_PER_NODE * self.path.cluster.members().len().max(1);
         let mut outcomes = futures::stream::iter(remaining.enumerate())
             .map(load)
             .buffered(at_once);
@@ -181,6 +171,7 @@ impl ChunkLoader {
             let question = execute_request::Kind::LoadChunk(Box::new(request.clone()));
             let deadline = Instant::now() + CHUNK_TIMEOUT;
             let Err(failure) = self
+                .path
                 .peers
                 .ask(&node, CATALOG_SHARD, question, deadline)
                 .await
@@ -202,14 +193,14 @@ impl ChunkLoader {
 
     /// Returns the node whose turn it is; `None` for this node.
     fn other_node_for(&self, turn: usize) -> Option<Recipient> {
-        let mut members = self.cluster.members();
+        let mut members = self.path.cluster.members();
         let mut excluded = self.excluded.lock();
         excluded.retain(|_, until| Instant::now() < *until);
         members.retain(|node_id, _| !excluded.contains_key(node_id));
 
         let position = turn.checked_rem(members.len())?;
         let node = members.values().nth(position)?;
-        (node.node_id != self.cluster.node_id()).then(|| node.into())
+        (node.node_id != self.path.cluster.node_id()).then(|| node.into())
     }
 
     /// Loads a chunk on this node.
@@ -221,7 +212,7 @@ impl ChunkLoader {
         let (Some(base), Some(chunk)) = (&request.base, &request.chunk) else {
             return Err(Failure::invalid_internal_field("chunk", "is missing"));
         };
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         let is_current = layout.restore_token() == request.restore_token;
         let Some(job) = layout.unfinished_restore().filter(|_| is_current) else {
             let text = "this node has not learned yet that the restore was started or restarted; \
@@ -234,7 +225,7 @@ impl ChunkLoader {
         let pairs = source.archive.read_chunk(base, chunk).await?;
 
         let cursor = base.start.unwrap_or_default();
-        let mut loader = Loader::unordered(&self.router, request.restore_token)?;
+        let mut loader = Loader::unordered(&self.path.router, request.restore_token)?;
         loader.push_user_data(&pairs, &cursor, &source.keys).await?;
         loader.flush().await?;
         metrics::counter!("cirrus_restore_bytes_total").increment(chunk.bytes);

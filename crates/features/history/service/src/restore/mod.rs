@@ -48,7 +48,7 @@ use cirrus_proto::internal::v1::{
     ReadState, StoredAccess, StoredEncryption, Table, WrappedKeyRing,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_routing::{ClusterView, PeerClient, ReplicaReader, Router};
+use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -91,9 +91,7 @@ pub struct ClusterRestore {
     keys: Keys,
     security: Arc<dyn SecurityRestore>,
     key_source: KeySource,
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
     lock: Arc<RestoreLock>,
     chunks: ChunkLoader,
 }
@@ -106,22 +104,17 @@ impl ClusterRestore {
         stores: Stores,
         keys: Keys,
         security: Arc<dyn SecurityRestore>,
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        reader: &Arc<ReplicaReader>,
-        peers: &Arc<PeerClient>,
+        path: &RequestPath,
         lock: &Arc<RestoreLock>,
     ) -> Arc<Self> {
         let key_source = KeySource::new(&stores, &keys, &security);
-        let chunks = ChunkLoader::new(&stores, &key_source, cluster, router, peers);
+        let chunks = ChunkLoader::new(&stores, &key_source, path);
         Arc::new(ClusterRestore {
             stores,
             keys,
             security,
             key_source,
-            cluster: cluster.clone(),
-            router: router.clone(),
-            reader: reader.clone(),
+            path: path.clone(),
             lock: lock.clone(),
             chunks,
         })
@@ -135,7 +128,7 @@ impl ClusterRestore {
     /// Fails with CHANGE_REFUSED if the cluster has users' data or definitions.
     async fn check_empty(&self) -> Result<(), Failure> {
         let data_tables: Vec<Table> = tables::with_user_data().collect();
-        for shard_id in 1..=self.router.shard_count() {
+        for shard_id in 1..=self.path.router.shard_count() {
             for table in &data_tables {
                 self.check_table_empty(shard_id, *table).await?;
             }
@@ -148,7 +141,7 @@ impl ClusterRestore {
             table: table.into(),
             ..ReadState::default()
         };
-        let pairs = self.reader.read_state(shard_id, request).await?.pairs;
+        let pairs = self.path.reader.read_state(shard_id, request).await?.pairs;
 
         let contents = match tables::user_data(table) {
             Some(UserData::Keys) if !pairs.is_empty() => "has keys",

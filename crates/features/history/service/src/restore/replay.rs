@@ -98,22 +98,20 @@ impl<'a> Replay<'a> {
         for shard in &old_shards {
             highest_revision = highest_revision.max(shard.revision);
         }
-        let now_ms = self.service.cluster.now_ms();
+        let now_ms = self.service.path.cluster.now_ms();
         let revision = revisions::above_lost_writes(highest_revision, now_ms);
 
         self.load_collected(&old_shards, revision).await
     }
 
     async fn loader(&self) -> Result<Loader<'a>, Failure> {
-        Loader::new(&self.service.router, self.attempt.token().await)
+        Loader::new(&self.service.path.router, self.attempt.token().await)
     }
 
     /// Loads what was collected in memory: the progress of schedules, the sessions, the catalog's
     /// definitions, and the rights. Makes the data shards continue above `revision`.
     async fn load_collected(&self, old_shards: &[OldShard], revision: u64) -> Result<(), Failure> {
-        let ClusterRestore {
-            security, router, ..
-        } = self.service;
+        let ClusterRestore { security, path, .. } = self.service;
         let old_catalog = catalog_among(old_shards)?;
         let (access, _) = catalog::record::<StoredAccess>(old_catalog)?;
         // If the old cluster checked rights and this one does not, clients will retry their
@@ -146,14 +144,14 @@ impl<'a> Replay<'a> {
 
         let old_sessions = vec![old_catalog.table(Table::Sessions)];
         let mut effects = merge_sessions(old_sessions, become_anonymous, self.keys)?;
-        let now_ms = self.service.cluster.now_ms();
+        let now_ms = self.service.path.cluster.now_ms();
         effects.extend(definitions_in(old_catalog, self.keys, now_ms)?);
         effects.extend(self.backfills_of(old_catalog, old_shards)?);
         for effect in effects {
             loader.push(CATALOG_SHARD, effect).await?;
         }
         let catalog_index = loader.send(CATALOG_SHARD, ANY_REVISION).await?;
-        router
+        path.router
             .propagate(catalog_index, Instant::now() + REQUEST_TIMEOUT)
             .await?;
 

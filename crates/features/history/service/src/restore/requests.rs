@@ -84,7 +84,7 @@ impl ClusterRestore {
     /// Returns a layout with all acknowledged changes. Fails if this node is cut off from the
     /// catalog's leader, so that its client turns to another node.
     async fn latest_layout(&self) -> Result<Arc<StoredLayout>, Failure> {
-        self.reader.log_end(CATALOG_SHARD).await?;
+        self.path.reader.log_end(CATALOG_SHARD).await?;
         self.lock.latest_layout().await
     }
 
@@ -96,7 +96,7 @@ impl ClusterRestore {
     /// or another restore is running; INVALID_FIELD, HISTORY_PURGED,
     /// ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED; those of commands.
     pub async fn begin(&self, request: &RestoreRequest) -> Result<u64, Failure> {
-        self.cluster.check_knows_cluster()?;
+        self.path.cluster.check_knows_cluster()?;
         // Check for the key ring first. Without it, the restore would close the cluster to clients,
         // and could then neither fill it nor open it again.
         let with_cause = |failure: Failure| Failure {
@@ -119,7 +119,7 @@ impl ClusterRestore {
 
         let outcome = self.begin_job(&layout, request, job_id).await;
         // Another copy of this request may have come first, or only the reply was lost.
-        if outcome.is_err() && job_with_id(&self.cluster.layout(), job_id).is_some() {
+        if outcome.is_err() && job_with_id(&self.path.cluster.layout(), job_id).is_some() {
             return Ok(job_id);
         }
         outcome
@@ -153,7 +153,7 @@ impl ClusterRestore {
         let mut job = StoredRestore {
             job_id,
             state: RestoreState::Running.into(),
-            begun_at_ms: self.cluster.now_ms(),
+            begun_at_ms: self.path.cluster.now_ms(),
             ..plan.to_job(request)
         };
         let token = layout.restore_token();
@@ -205,7 +205,7 @@ impl ClusterRestore {
             tokio::time::sleep(FOLLOW_INTERVAL).await;
 
             if confirmed_at.elapsed() < CONFIRMATION_INTERVAL {
-                layout = self.cluster.layout();
+                layout = self.path.cluster.layout();
             } else {
                 layout = self.latest_layout().await?;
                 confirmed_at = Instant::now();

@@ -41,12 +41,12 @@ impl Task for RestoreRunner {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         let service = &self.0;
-        let layout = service.cluster.layout();
+        let layout = service.path.cluster.layout();
         let Some(job) = layout.unfinished_restore().filter(|job| job.is_active()) else {
             service.chunks.forget_archive();
             return Ok(Next::Period);
         };
-        if !service.cluster.leads_catalog() || layout.is_recovering() {
+        if !service.path.cluster.leads_catalog() || layout.is_recovering() {
             return Ok(Next::Period);
         }
 
@@ -81,7 +81,7 @@ impl ClusterRestore {
     async fn store_checkpoints(&self, attempt: &Attempt<'_>) -> Failure {
         loop {
             tokio::time::sleep(CHECKPOINT_INTERVAL).await;
-            if !self.cluster.leads_catalog() {
+            if !self.path.cluster.leads_catalog() {
                 return Failure::new(
                     Reason::NotLeader,
                     "this node no longer leads the catalog (the cluster's metadata); the new \
@@ -117,7 +117,7 @@ impl ClusterRestore {
     /// Removes everything that a restore has loaded.
     async fn clear(&self, attempt: &Attempt<'_>) -> Result<(), Failure> {
         let token = attempt.token().await;
-        Loader::new(&self.router, token)?.clear().await
+        Loader::new(&self.path.router, token)?.clear().await
     }
 
     /// Empties and opens the cluster.
@@ -162,8 +162,9 @@ impl ClusterRestore {
         replay.run().await?;
 
         let pauses_timers = job.request.is_some_and(|request| request.pause_timers);
-        let loader = Loader::new(&self.router, attempt.token().await)?;
-        let timer_count = count_and_pause(&self.reader, &self.keys, loader, pauses_timers).await?;
+        let loader = Loader::new(&self.path.router, attempt.token().await)?;
+        let timer_count =
+            count_and_pause(&self.path.reader, &self.keys, loader, pauses_timers).await?;
 
         // This comes last, since the old cluster's keys do not matter if the restore is undone.
         if self.keys.encrypts() {

@@ -174,7 +174,7 @@ impl Attempt<'_> {
 
         // The logs are only complete once no earlier attempt can add to them.
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let router = &self.service.router;
+        let router = &self.service.path.router;
         router.propagate(taken.catalog_index, deadline).await?;
         let restored_to = self.service.restored_to(self.restore_id, plan).await?;
 

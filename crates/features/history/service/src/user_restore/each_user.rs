@@ -107,7 +107,7 @@ impl Attempt<'_> {
             for user in &group.users {
                 let desired = self.desired_state(user, &group.sources, &RepeatedRuns::new())?;
                 let present_data = group.present.excerpt.data(&desired.user)?;
-                let now_ms = self.service.cluster.now_ms();
+                let now_ms = self.service.path.cluster.now_ms();
                 desired.check_may_replace(present_data, now_ms)?;
                 desired.compare(present_data, now_ms)?;
                 tokio::task::yield_now().await;
@@ -209,7 +209,7 @@ impl Attempt<'_> {
         repeated_runs: &RepeatedRuns,
     ) -> Result<DesiredState, Failure> {
         let data = sources.excerpt.data(&user.user)?;
-        if user.is_copy() && !has_data(data, self.service.cluster.now_ms()) {
+        if user.is_copy() && !has_data(data, self.service.path.cluster.now_ms()) {
             let text = format!(
                 "user {} has no keys and no databases at the requested time, so there is nothing \
                  to copy; check the user's name and the time",
@@ -255,7 +255,7 @@ impl Attempt<'_> {
         let service = self.service;
         let desired = self.desired_state(user, sources, repeated_runs)?;
         let present_data = present.excerpt.data(&desired.user)?;
-        desired.check_may_replace(present_data, service.cluster.now_ms())?;
+        desired.check_may_replace(present_data, service.path.cluster.now_ms())?;
         if self.dry_run {
             return service.describe_restore(desired, present).await;
         }
@@ -289,8 +289,8 @@ impl UserRestore {
         let mut groups: BTreeMap<GroupKey, Vec<UserToRestore>> = BTreeMap::new();
         for user in users {
             let key = GroupKey {
-                source_shard_id: self.router.shard_of_user(&user.user)?,
-                target_shard_id: self.router.shard_of_user(user.target())?,
+                source_shard_id: self.path.router.shard_of_user(&user.user)?,
+                target_shard_id: self.path.router.shard_of_user(user.target())?,
                 reads_past: user.moment.is_some(),
             };
             groups.entry(key).or_default().push(user.clone());
@@ -333,8 +333,8 @@ impl UserRestore {
         present: &Present,
     ) -> Result<UserDifference, Failure> {
         let present_data = present.excerpt.data(&desired.user)?.clone();
-        let now_ms = self.cluster.now_ms();
-        let limits = *self.cluster.sql_limits();
+        let now_ms = self.path.cluster.now_ms();
+        let limits = *self.path.cluster.sql_limits();
         let quarantine = self.quarantine.clone();
         let comparing = threads::spawn_blocking(move || {
             let mut difference = desired.compare(&present_data, now_ms)?.difference;
@@ -355,7 +355,7 @@ impl UserRestore {
     ) -> Result<UserDifference, Failure> {
         let present_data = present.excerpt.data(&desired.user)?;
         let difference = desired
-            .compare(present_data, self.cluster.now_ms())?
+            .compare(present_data, self.path.cluster.now_ms())?
             .difference;
 
         let mut tokens = vec![new_token()];
@@ -413,9 +413,10 @@ impl UserRestore {
                 step: Some(step),
                 ..command.clone()
             })));
-            let shard_id = self.router.shard_of_user(user)?;
+            let shard_id = self.path.router.shard_of_user(user)?;
             let deadline = Instant::now() + REQUEST_TIMEOUT;
-            self.router
+            self.path
+                .router
                 .command(shard_id, command, deadline, true)
                 .await
                 .map(drop)
@@ -453,8 +454,8 @@ impl UserRestore {
         }
 
         let data_at_guard = present.excerpt.data(user)?;
-        desired.check_may_replace(data_at_guard, self.cluster.now_ms())?;
-        let comparison = desired.compare(data_at_guard, self.cluster.now_ms())?;
+        desired.check_may_replace(data_at_guard, self.path.cluster.now_ms())?;
+        let comparison = desired.compare(data_at_guard, self.path.cluster.now_ms())?;
         if comparison.difference.is_too_large_to_undo
             && let Some(claim) = claim
         {

@@ -46,7 +46,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Quarantine;
-use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
+use cirrus_routing::{REQUEST_TIMEOUT, RequestPath};
 use cirrus_sql::DatabaseId;
 use futures::FutureExt as _;
 use tokio::sync::mpsc;
@@ -104,10 +104,8 @@ fn client_has_left() -> Failure {
 /// Serves the requests that restore or copy users.
 pub struct UserRestore {
     keys: Keys,
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
+    path: RequestPath,
     past: Arc<Past>,
-    reader: Arc<ReplicaReader>,
     quarantine: Arc<Quarantine>,
 }
 
@@ -115,18 +113,14 @@ impl UserRestore {
     /// Creates the service. A restore begins only when somebody asks for it.
     pub fn new(
         keys: Keys,
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
+        path: &RequestPath,
         past: &Arc<Past>,
-        reader: &Arc<ReplicaReader>,
         quarantine: Arc<Quarantine>,
     ) -> Arc<Self> {
         Arc::new(UserRestore {
             keys,
-            cluster: cluster.clone(),
-            router: router.clone(),
+            path: path.clone(),
             past: past.clone(),
-            reader: reader.clone(),
             quarantine,
         })
     }
@@ -157,8 +151,12 @@ impl UserRestore {
         request: ListUserRestoresRequest,
         deadline: Instant,
     ) -> Result<ListUserRestoresResponse, Failure> {
-        self.cluster.check_speaks_for_cluster()?;
-        let answer = self.router.ask_catalog(request.into(), deadline).await?;
+        self.path.cluster.check_speaks_for_cluster()?;
+        let answer = self
+            .path
+            .router
+            .ask_catalog(request.into(), deadline)
+            .await?;
         answer.try_into()
     }
 
@@ -172,7 +170,7 @@ impl UserRestore {
         request: CancelUserRestoreRequest,
         deadline: Instant,
     ) -> Result<CancelUserRestoreResponse, Failure> {
-        match claim::cancel(&self.router, request.restore_id, deadline).await? {
+        match claim::cancel(&self.path.router, request.restore_id, deadline).await? {
             None => Err(UserRestoreJob::unknown(request.restore_id)),
             Some(RestoreState::Done) => Err(Failure::new(
                 Reason::ChangeRefused,
@@ -188,8 +186,8 @@ impl UserRestore {
         request: RestoreUsersRequest,
         responses: &mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<(), Failure> {
-        self.cluster.check_knows_cluster()?;
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_knows_cluster()?;
+        self.path.cluster.check_not_restoring(None)?;
         self.check_request(&request)?;
         let mut attempt = self.first_attempt(&request, responses).await?;
 
@@ -247,8 +245,8 @@ impl UserRestore {
     /// Makes sure that a restore changes no further user, whether or not it is a job.
     async fn stop_restore(&self, restore_id: u64) -> Result<(), Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        claim::cancel(&self.router, restore_id, deadline).await?;
-        cordons::revoke(&self.router, restore_id).await
+        claim::cancel(&self.path.router, restore_id, deadline).await?;
+        cordons::revoke(&self.path.router, restore_id).await
     }
 
     async fn first_attempt<'a>(
@@ -275,12 +273,12 @@ impl UserRestore {
             let backup_number = self.newest_backup_number(request).await?;
             attempt.restore_id = new_restore_id(backup_number.unwrap_or(0), attempt.treatment);
             attempt.can_be_undone = backup_number.is_some();
-            attempt.cordons = Some(Cordons::new(&self.router, attempt.restore_id));
+            attempt.cordons = Some(Cordons::new(&self.path.router, attempt.restore_id));
         }
 
         // A later attempt finds the restore's changes by its id, as an undo does.
         if attempt.can_be_undone {
-            attempt.claim = Some(Claim::first(&self.router, attempt.restore_id));
+            attempt.claim = Some(Claim::first(&self.path.router, attempt.restore_id));
         }
         Ok(attempt)
     }
@@ -293,7 +291,7 @@ impl UserRestore {
     ) -> Result<Option<u64>, Failure> {
         let reads_past =
             request.search.is_some() || request.users.iter().any(|user| user.moment.is_some());
-        let has_archive = self.cluster.backups().archive().is_some();
+        let has_archive = self.path.cluster.backups().archive().is_some();
         if !has_archive || !reads_past {
             return Ok(None);
         }
@@ -364,7 +362,7 @@ impl UserRestore {
 
     /// Checks that a name can be both the user of a database and the hash tag of a key.
     fn check_name(&self, name: &Bytes) -> Result<(), Failure> {
-        DatabaseId::new(0, name.clone(), "any").check(self.cluster.sql_limits())?;
+        DatabaseId::new(0, name.clone(), "any").check(self.path.cluster.sql_limits())?;
         if name.contains(&b'}') {
             let problem = format!(
                 "the user name {} must not contain }}, because the name is used as a hash tag",

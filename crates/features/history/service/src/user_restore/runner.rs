@@ -84,7 +84,7 @@ impl Task for UserRestoreRunner {
     const CADENCE: Cadence = Cadence::every_ms(1000);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let cluster = &self.service.cluster;
+        let cluster = &self.service.path.cluster;
         if !cluster.leads_catalog() || cluster.layout().is_recovering() {
             self.heartbeats.clear();
             return Ok(Next::Period);
@@ -119,7 +119,8 @@ impl UserRestore {
     /// Makes the next attempt of a job, unless the job has moved on meanwhile.
     async fn take_over(&self, stalled: &StoredUserRestore) -> Result<(), Failure> {
         let first_ring = self.keys.ring()?;
-        let Some(TakenOver { claim, stored }) = Claim::take_over(&self.router, stalled).await?
+        let Some(TakenOver { claim, stored }) =
+            Claim::take_over(&self.path.router, stalled).await?
         else {
             return Ok(());
         };
@@ -134,7 +135,7 @@ impl UserRestore {
             stops_at_partners: false,
             restore_id,
             can_be_undone: true,
-            cordons: Some(Cordons::new(&self.router, restore_id)),
+            cordons: Some(Cordons::new(&self.path.router, restore_id)),
             claim: Some(claim),
             first_ring,
             damages: BTreeMap::new(),

@@ -305,7 +305,7 @@ impl UserRestore {
         let is_request = matches!(survey.author, Author::Request(_));
         let mut begins_at_ms = 0;
         if is_request && search.since_ms.is_none() {
-            let recent_ms = self.cluster.now_ms().saturating_sub(RECENT_MS);
+            let recent_ms = self.path.cluster.now_ms().saturating_sub(RECENT_MS);
             self.survey(&mut survey, Some(recent_ms), has_user).await?;
         }
         if survey.damages.is_empty() {
@@ -361,14 +361,19 @@ impl UserRestore {
     async fn procedures(&self, text: &str, search: &ChangeSearch) -> Result<Procedures, Failure> {
         let pattern = ProcedurePattern::parse(text)?;
 
-        let catalog_index = self.reader.log_end(CATALOG_SHARD).await?.index;
+        let catalog_index = self.path.reader.log_end(CATALOG_SHARD).await?.index;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        if !self.cluster.await_catalog(catalog_index, deadline).await {
+        if !self
+            .path
+            .cluster
+            .await_catalog(catalog_index, deadline)
+            .await
+        {
             let problem = "this node has not caught up with the cluster's metadata; retry shortly";
             return Err(Failure::new(Reason::NotReady, problem));
         }
 
-        let catalog = self.cluster.catalog()?;
+        let catalog = self.path.cluster.catalog()?;
         catalog.read(|reads| {
             let mut procedures = Procedures::resolve(pattern, reads)?;
             if !search.direct_calls_only {
@@ -416,7 +421,7 @@ impl UserRestore {
 
     /// Returns when the cluster was restored from a backup, which brings no history; 0 if never.
     fn restored_at_ms(&self) -> u64 {
-        let layout = self.cluster.layout();
+        let layout = self.path.cluster.layout();
         let restore = layout
             .restore()
             .filter(|job| job.state() == RestoreState::Done);

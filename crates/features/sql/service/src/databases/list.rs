@@ -86,7 +86,7 @@ impl Databases {
             }) = remaining.pop()
         {
             // If the range reaches beyond its first shard, that part is listed afterwards.
-            let map = self.router.shard_map()?;
+            let map = self.path.router.shard_map()?;
             let (shard_id, shard_slots) = map.find(slots.first);
             if shard_slots.last < slots.last {
                 let beyond_shard = SlotRange {
@@ -109,6 +109,7 @@ impl Databases {
             };
             let query = Query::new(principal, query::Kind::SqlList(list), request.consistency);
             let answer = self
+                .path
                 .router
                 .query(shard_id, &query, deadline, MAY_FORWARD)
                 .await;
@@ -129,7 +130,7 @@ impl Databases {
                     }
                 }
                 // The shard was split. The next round divides the range by the newer map.
-                Err(failure) if self.router.has_newer_map(&map, &failure) => {
+                Err(failure) if self.path.router.has_newer_map(&map, &failure) => {
                     remaining.push(SqlListRange {
                         slots: Some(slots),
                         after,
@@ -143,7 +144,7 @@ impl Databases {
 
     /// Returns how many databases a page may have. A request for 0 gets the maximum.
     fn page_size_of(&self, request: &SqlListRequest) -> usize {
-        let size_max = self.cluster.sql_limits().list_databases;
+        let size_max = self.path.cluster.sql_limits().list_databases;
         match request.page_size {
             0 => size_max,
             size => (size as usize).min(size_max),

@@ -15,7 +15,7 @@ use cirrus_proto::internal::v1::{self as pb, Caller, Command, reply};
 use cirrus_proto::v1::{ReadConsistency, RequestId, SqlDatabase, SqlRemoveRequest};
 use cirrus_proto::{Advice, Failure, Reason};
 use cirrus_replication::Shard;
-use cirrus_routing::{ClusterView, MAY_FORWARD, Route, Routed, Router, may_read};
+use cirrus_routing::{MAY_FORWARD, RequestPath, Route, Routed, may_read};
 use cirrus_sql::{GENERATION, IDLE_MS, Import, ImportPart};
 use cirrus_sql_evaluator::{check_user, database_id};
 use tokio::time::Instant;
@@ -58,29 +58,26 @@ impl RunningImport<'_> {
 
 /// Imports, removes and lists databases, and finds the node that can stream one.
 pub struct Databases {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
+    path: RequestPath,
 }
 
 impl Databases {
     /// Creates the service, which reaches the databases' shards through `router`.
-    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>) -> Arc<Self> {
-        Arc::new(Databases {
-            cluster: cluster.clone(),
-            router: router.clone(),
-        })
+    pub fn new(path: &RequestPath) -> Arc<Self> {
+        Arc::new(Databases { path: path.clone() })
     }
 
     /// Upgrades a database to the current version of its schema, unless it has that already. With
     /// `is_rollout`, that may be a version which is still being rolled out.
     pub async fn upgrade(&self, database: SqlDatabase, is_rollout: bool) -> Result<(), Failure> {
-        let shard_id = self.router.shard_of_user(&database.user)?;
+        let shard_id = self.path.router.shard_of_user(&database.user)?;
         let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade {
             database: Some(database),
             is_rollout,
         });
         let deadline = Instant::now() + UPGRADE_TIMEOUT;
         let routed = self
+            .path
             .router
             .command(shard_id, Command::own(upgrade), deadline, MAY_FORWARD)
             .await?;
@@ -103,7 +100,7 @@ impl Databases {
         may_forward: bool,
     ) -> Result<Routed<()>, Failure> {
         let database = cirrus_kv::named_database(request.database.as_ref())?.clone();
-        let shard_id = self.router.shard_of_user(&database.user)?;
+        let shard_id = self.path.router.shard_of_user(&database.user)?;
 
         let removal = Kind::SqlRemove(pb::SqlRemove {
             accepts_failure_reply: true,
@@ -127,7 +124,8 @@ impl Databases {
         may_forward: bool,
     ) -> Result<Routed<()>, Failure> {
         let send = |command: Command| {
-            self.router
+            self.path
+                .router
                 .command(shard_id, command, deadline, may_forward)
         };
         let first_step = send(first_command).await?;
@@ -157,8 +155,8 @@ impl Databases {
         migration: u64,
         deadline: Instant,
     ) -> Result<u64, Failure> {
-        database_id(&database).check(self.cluster.sql_limits())?;
-        let shard_id = self.router.shard_of_user(&database.user)?;
+        database_id(&database).check(self.path.cluster.sql_limits())?;
+        let shard_id = self.path.router.shard_of_user(&database.user)?;
         let mut running = RunningImport {
             shard_id,
             caller,
@@ -168,7 +166,7 @@ impl Databases {
             last_sequence: 0,
         };
 
-        let part_bytes = PART_BYTES.min(self.cluster.limits().write_set_bytes / 2);
+        let part_bytes = PART_BYTES.min(self.path.cluster.limits().write_set_bytes / 2);
         for mut part in import.parts(part_bytes) {
             part.migration = migration;
             let Err(failure) = self.store_part(&mut running, &part).await else {
@@ -193,7 +191,7 @@ impl Databases {
         running: &mut RunningImport<'_>,
         part: &ImportPart,
     ) -> Result<(), Failure> {
-        let mut request_id = running.next_request_id(self.cluster.now_ms());
+        let mut request_id = running.next_request_id(self.path.cluster.now_ms());
         let mut stored = self.send_part(running, part, &request_id).await;
 
         if let Err(failure) = &stored
@@ -246,6 +244,7 @@ impl Databases {
         let mut earlier_unknown_outcome = None;
         loop {
             let attempt = self
+                .path
                 .router
                 .command(running.shard_id, command.clone(), deadline, MAY_FORWARD)
                 .await;
@@ -307,11 +306,12 @@ impl Databases {
         deadline: Instant,
         may_forward: bool,
     ) -> Result<Route, Failure> {
-        self.cluster.check_not_restoring(None)?;
+        self.path.cluster.check_not_restoring(None)?;
         let is_here = |shard: &Shard| may_read(shard, consistency);
         loop {
-            let shard_id = self.router.shard_of_user(user)?;
+            let shard_id = self.path.router.shard_of_user(user)?;
             let route = self
+                .path
                 .router
                 .route(shard_id, deadline, may_forward, is_here)
                 .await?;
@@ -322,7 +322,8 @@ impl Databases {
             let Err(failure) = await_readable(shard, user, consistency, deadline).await else {
                 return Ok(route);
             };
-            self.router
+            self.path
+                .router
                 .pause_before_retry(shard_id, failure, deadline, may_forward)
                 .await?;
         }

@@ -16,7 +16,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::Suspect;
-use cirrus_routing::{ClusterView, Router};
+use cirrus_routing::RequestPath;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -29,8 +29,7 @@ const SAMPLE_MAX: u32 = 1000;
 
 /// Serves the requests about rollouts.
 pub struct Rollouts {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
+    path: RequestPath,
     databases: Arc<Databases>,
     schemas: Arc<Schemas>,
 }
@@ -38,14 +37,12 @@ pub struct Rollouts {
 impl Rollouts {
     /// Creates the service. `RolloutRunner` does the upgrades.
     pub fn new(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
+        path: &RequestPath,
         databases: &Arc<Databases>,
         schemas: &Arc<Schemas>,
     ) -> Arc<Self> {
         Arc::new(Rollouts {
-            cluster: cluster.clone(),
-            router: router.clone(),
+            path: path.clone(),
             databases: databases.clone(),
             schemas: schemas.clone(),
         })
@@ -61,6 +58,7 @@ impl Rollouts {
         deadline: Instant,
     ) -> Result<SqlChangeRolloutResponse, Failure> {
         let reply = self
+            .path
             .router
             .change_and_propagate(request.into(), deadline)
             .await?;
@@ -148,12 +146,13 @@ impl Rollouts {
         schema: Bytes,
         deadline: Instant,
     ) -> Result<SqlUpgradeTrial, Failure> {
-        let shard_id = self.router.shard_of_user(&database.user)?;
+        let shard_id = self.path.router.shard_of_user(&database.user)?;
         let kind = query::Kind::SqlTryUpgrade(SqlTryUpgrade {
             database: Some(database),
             schema,
         });
-        self.router
+        self.path
+            .router
             .ask_shard(shard_id, kind, deadline)
             .await?
             .try_into()
@@ -169,7 +168,7 @@ impl Rollouts {
         let dbname = request.dbname.clone();
         let mut change = self.schemas.begin_schema_change(dbname, deadline).await?;
 
-        let limits = *self.cluster.sql_limits();
+        let limits = *self.path.cluster.sql_limits();
         let source = request.encode_to_vec();
         let plan = move || -> Result<StoredSchema, Failure> {
             change.put(&request, &limits)?;

@@ -11,8 +11,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout};
 use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlDatabaseInfo, SqlListRequest};
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_replication::Replication;
-use cirrus_routing::Router;
+use cirrus_routing::{RequestPath, Router};
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -56,15 +55,11 @@ pub(crate) struct RolloutRunner {
 
 impl RolloutRunner {
     /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(
-        router: &Arc<Router>,
-        databases: &Arc<Databases>,
-        replication: &Arc<Replication>,
-    ) -> Self {
+    pub(crate) fn new(path: &RequestPath, databases: &Arc<Databases>) -> Self {
         RolloutRunner {
-            router: router.clone(),
+            router: path.router.clone(),
             databases: databases.clone(),
-            rounds: Rounds::new(router, replication),
+            rounds: Rounds::new(path),
         }
     }
 

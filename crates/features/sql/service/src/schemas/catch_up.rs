@@ -1,27 +1,20 @@
 //! Finds out whether the schema versions that calls have met in databases are only unknown because
 //! this node's catalog lags ([`KnownSchemaVersions`](cirrus_catalog::KnownSchemaVersions)).
 
-use std::sync::Arc;
-
-use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_routing::ReplicaReader;
+use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
 /// The task that accepts such versions once the node has caught up with the catalog's leader.
 pub(crate) struct SchemaCatchUp {
-    evaluators: Arc<Evaluators>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
 }
 
 impl SchemaCatchUp {
     /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(evaluators: &Arc<Evaluators>, reader: &Arc<ReplicaReader>) -> Self {
-        SchemaCatchUp {
-            evaluators: evaluators.clone(),
-            reader: reader.clone(),
-        }
+    pub(crate) fn new(path: &RequestPath) -> Self {
+        SchemaCatchUp { path: path.clone() }
     }
 }
 
@@ -31,13 +24,13 @@ impl Task for SchemaCatchUp {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         // If this run fails, the next call that meets them notes them again.
-        let catalog = self.evaluators.catalog();
+        let catalog = self.path.evaluators.catalog();
         let unknown = catalog.known_versions().take_unknown();
         if unknown.is_empty() {
             return Ok(Next::Period);
         }
 
-        let end = self.reader.log_end(CATALOG_SHARD).await?;
+        let end = self.path.reader.log_end(CATALOG_SHARD).await?;
         let deadline = Instant::now() + Self::CADENCE.period();
         catalog.applied(end.index, deadline).await?;
         for (dbname, version) in unknown {

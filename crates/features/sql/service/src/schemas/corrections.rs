@@ -71,6 +71,7 @@ impl Schemas {
         deadline: Instant,
     ) -> Result<SqlPutSchemaResponse, Failure> {
         let reply = self
+            .path
             .router
             .change_and_propagate(request.clone().into(), deadline)
             .await?;
@@ -124,7 +125,7 @@ impl Schemas {
             .await?;
 
         let request = request.clone();
-        let limits = *self.cluster.sql_limits();
+        let limits = *self.path.cluster.sql_limits();
         let source = request.encode_to_vec();
         let search = move || change.find_correction(&request, &limits);
 

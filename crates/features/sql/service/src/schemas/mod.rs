@@ -6,31 +6,26 @@ pub(crate) mod requests;
 
 use std::sync::Arc;
 
-use cirrus_evaluator::Evaluators;
 use cirrus_quarantine::Quarantine;
-use cirrus_routing::{ClusterView, RequestPath, Router};
+use cirrus_routing::RequestPath;
 
 use crate::databases::Databases;
 
 /// Serves the requests about schemas.
 pub struct Schemas {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    evaluators: Arc<Evaluators>,
+    path: RequestPath,
     databases: Arc<Databases>,
 }
 
 impl Schemas {
     pub(crate) fn new(path: &RequestPath, databases: &Arc<Databases>) -> Arc<Self> {
         Arc::new(Schemas {
-            cluster: path.cluster.clone(),
-            router: path.router.clone(),
-            evaluators: path.evaluators.clone(),
+            path: path.clone(),
             databases: databases.clone(),
         })
     }
 
     pub(crate) fn quarantine(&self) -> Arc<Quarantine> {
-        self.evaluators.quarantine().clone()
+        self.path.evaluators.quarantine().clone()
     }
 }

@@ -47,8 +47,8 @@ impl Schemas {
         };
 
         // The earlier versions may be large, so they are not fetched from the leader.
-        let evaluators = self.evaluators.clone();
-        let now_ms = self.cluster.now_ms();
+        let evaluators = self.path.evaluators.clone();
+        let now_ms = self.path.cluster.now_ms();
         let begin = move || {
             let catalog = evaluators.catalog();
             catalog.read(|reads| SchemaChange::begin(reads, &dbname, now_ms))
@@ -99,7 +99,7 @@ impl Schemas {
         deadline: Instant,
     ) -> Result<StoredSchema, Failure> {
         let query = query::Kind::SqlGetSchema(SqlGetSchemaRequest { dbname });
-        let answer = self.router.ask_catalog(query, deadline).await?;
+        let answer = self.path.router.ask_catalog(query, deadline).await?;
         let result = pb::SqlGetSchemaResult::try_from(answer)?;
 
         let missing = || Failure::bug("the cluster's response lacks the requested schema");
@@ -115,7 +115,8 @@ impl Schemas {
         request: SqlListSchemasRequest,
         deadline: Instant,
     ) -> Result<SqlListSchemasResponse, Failure> {
-        self.router
+        self.path
+            .router
             .ask_catalog(request.into(), deadline)
             .await?
             .try_into()
@@ -288,6 +289,7 @@ impl Schemas {
         deadline: Instant,
     ) -> Result<SqlPutSphivedbSettingsResponse, Failure> {
         let pb::Done {} = self
+            .path
             .router
             .change_and_propagate(request.into(), deadline)
             .await?
@@ -298,7 +300,7 @@ impl Schemas {
     /// Whether this node's catalog, which may lag or be missing, lets SPHiveDB's protocol offer
     /// both a dbfile and a dbname.
     pub fn is_offered_locally(&self, dbfile: u32, dbname: &str) -> bool {
-        let is_offered = self.evaluators.catalog().read(|reads| {
+        let is_offered = self.path.evaluators.catalog().read(|reads| {
             let settings = cirrus_catalog::schemas::sphivedb_settings(reads)?;
             let has_schema = cirrus_catalog::schemas::current(reads, dbname)?.is_some();
             Ok(has_schema && offers_dbfile(&settings, dbfile))
@@ -323,7 +325,7 @@ impl Schemas {
         }
 
         let query = query::Kind::SqlGetSphivedbSettings(pb::Done {});
-        let answer = self.router.ask_catalog(query, deadline).await?;
+        let answer = self.path.router.ask_catalog(query, deadline).await?;
         let settings = pb::StoredSphivedbSettings::try_from(answer)?;
 
         // A dbname is offered if it has a schema.
