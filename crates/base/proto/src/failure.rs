@@ -157,8 +157,8 @@ impl Failure {
         ))
     }
 
-    /// Creates the error that unwinds a run, also through Lua or SQLite, once it has been noted
-    /// what its command must wait for. The executor takes it as a deferral, never as an answer.
+    /// Creates the error that unwinds a discarded run, also through Lua or SQLite. It is never an
+    /// answer.
     pub fn deferred() -> Self {
         Failure::new(Reason::Deferred, String::new())
     }

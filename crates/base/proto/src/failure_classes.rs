@@ -57,6 +57,17 @@ impl Failure {
             Reason::Internal | Reason::NotReady | Reason::Deferred
         )
     }
+
+    /// Whether this only unwinds a run: see [`Failure::deferred`].
+    pub fn is_deferred(&self) -> bool {
+        self.reason == Reason::Deferred
+    }
+
+    /// Whether an operator has killed the command. It must not run again, even if its run was also
+    /// deferred.
+    pub fn is_kill(&self) -> bool {
+        matches!(self.reason, Reason::CallKilled | Reason::SqlKilled)
+    }
 }
 
 impl Reason {

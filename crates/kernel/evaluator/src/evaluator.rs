@@ -2,26 +2,17 @@
 //! passes other commands to the catalog or a feature. A command with a request id takes effect at
 //! most once.
 //!
-//! A client's command passes these functions, each of which calls the next:
-//!
-//! | function | what it does |
-//! | --- | --- |
-//! | `evaluate` | ends the run in each feature |
-//! | `dispatch` | checks that this shard may run the command, and begins the run in each feature |
-//! | `run_guarded` | checks the caller's rights; afterwards has the writes checked and counted |
-//! | `run_unguarded` | lets a dry run skip the next step |
-//! | `run_once` | repeats the reply to a known request id, or stores the new reply |
-//! | `run_supervised` | runs a call through the quarantine |
-//! | `run` | chooses the code for the command's kind |
+//! `steps` has the steps that each command passes. One of them, [`ShardEvaluator::run`], chooses the
+//! code for its kind.
 
 mod backfills;
 mod cordons;
 mod erased_users;
-mod guarded;
 mod message_batches;
 mod participant;
 mod restores;
 mod scheduled;
+mod steps;
 mod timers;
 mod write_checks;
 
@@ -30,19 +21,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, CatalogHandle};
-use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
 use cirrus_kv::{
-    AnyKey, Cost, KeyScope, Savepoint, ShardHead, Transaction, collections, describe, erasures,
-    has_sql, try_evaluate, users,
+    AnyKey, Cost, KeyScope, ShardHead, Transaction, collections, describe, erasures, has_sql,
+    try_evaluate, users,
 };
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::v1::{CallRequest, DeleteRangeRequest, SlotRange};
-use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
-use cirrus_replication::{Attempt, Deferral, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
+use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome, ThreadKind};
 
 use self::cordons::Cordons;
 use self::participant::Participant;
@@ -109,138 +99,6 @@ impl ShardEvaluator {
         self.calls.control()
     }
 
-    /// Chooses the layers through which a command runs.
-    #[inline]
-    fn dispatch(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        attempt: Attempt,
-    ) -> Outcome {
-        let properties = describe(command).properties();
-        if !properties.shards.include(self.shard_id) {
-            let problem = format!(
-                "shard {} does not support this command; check that all nodes run the same Cirrus \
-                 version, and otherwise report this as a bug",
-                self.shard_id
-            );
-            return Err(Failure::internal(problem).into());
-        }
-
-        for feature in &mut self.features {
-            feature.begin_run(command, transaction, attempt)?;
-        }
-
-        // The cluster's own commands to the catalog, and `RequireCatalog`, are how rights and keys
-        // reach the shards. So they skip `run_guarded`, which waits for those.
-        let brings_rights =
-            self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
-        if brings_rights && matches!(command.principal(), Principal::Cluster) {
-            self.run_unguarded(command, transaction, attempt.thread)
-        } else {
-            self.run_guarded(command, transaction, attempt)
-        }
-    }
-
-    /// Runs a command without checking or charging its caller. A dry run ignores its request id.
-    fn run_unguarded(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Outcome {
-        match &command.kind {
-            Some(Kind::Call(request)) if request.dry_run => {
-                self.run_supervised(command, transaction, thread)
-            }
-            _ => self.run_once(command, transaction, thread),
-        }
-    }
-
-    /// Runs a command, and stores its reply under its request id. If that id was answered before,
-    /// returns the first reply instead.
-    fn run_once(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Outcome {
-        match sessions::admit(transaction, command) {
-            Ok(Admission::New) => {}
-            Ok(Admission::Repeat(reply)) => return Ok(without_procedure(*reply)),
-            Err(failure) => {
-                if sessions::is_out_of_order(&failure) {
-                    self.shares.refund(Claim::of_command(command));
-                }
-                return Err(failure.into());
-            }
-        }
-
-        let before = transaction.savepoint();
-        let evaluated = match self.run_supervised(command, transaction, thread) {
-            Ok(evaluated) => evaluated,
-            // A database could not be upgraded to its schema. Store only a record of this failure.
-            // The request's id stays unused, so that the client can repeat the request after the
-            // schema is fixed.
-            Err(Stopped::Failed(failure)) if failure.reason == Reason::SchemaUpgradeFailed => {
-                transaction.rollback_to(before);
-                let databases = databases_of(&mut self.features).ok_or_else(not_attached)?;
-                databases.record_upgrade_failure(transaction, &failure)?;
-                return Ok(without_procedure(failure_reply(failure)));
-            }
-            Err(stopped) => return end_stopped(command, stopped, transaction, before),
-        };
-
-        if self.uses_request_id(command, &evaluated.reply, transaction) {
-            sessions::remember(transaction, command, &evaluated.reply)?;
-        }
-        Ok(evaluated)
-    }
-
-    /// Whether a command's reply is to be stored under its request id, if it has one.
-    #[inline]
-    fn uses_request_id(
-        &self,
-        command: &Command,
-        reply: &Reply,
-        transaction: &Transaction<'_>,
-    ) -> bool {
-        // A failure in the response counts like one that is returned as an error: see
-        // `end_stopped`.
-        if let Some(reply::Kind::Call(response)) = &reply.kind
-            && let Some(failure) = &response.failure
-        {
-            return Reason::parse(&failure.reason).is_some_and(Reason::depends_on_data);
-        }
-
-        let mut features = self.features.iter();
-        !features.any(|feature| feature.leaves_id_unused(command, reply, transaction))
-    }
-
-    /// Runs a command, through the quarantine if it is a call. Whatever else runs users' code uses
-    /// the quarantine itself.
-    #[inline]
-    fn run_supervised(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Outcome {
-        let call = match &command.kind {
-            Some(Kind::Call(request)) => Some(request),
-            Some(Kind::ReadCall(read)) => read.request.as_ref(),
-            _ => None,
-        };
-        let Some(call) = call else {
-            return self.run(command, transaction, thread);
-        };
-
-        let suspect = Claim::of_command(command).suspect(Code::Call(call));
-        self.supervised(&suspect, |evaluator| {
-            evaluator.run(command, transaction, thread)
-        })?
-    }
-
     /// Runs users' code through the quarantine. `Err` means that the quarantine has refused or
     /// aborted the code, and the transaction must then not be used any more.
     #[inline]
@@ -252,6 +110,18 @@ impl ShardEvaluator {
         Arc::clone(&self.quarantine).run_with(suspect, self, work)
     }
 
+    /// Like [`Self::supervised`], for a client's call.
+    #[inline]
+    fn supervised_call<R>(
+        &mut self,
+        command: &Command,
+        request: &CallRequest,
+        work: impl FnOnce(&mut Self) -> Result<R, Failure>,
+    ) -> Result<R, Failure> {
+        let suspect = Claim::of_command(command).suspect(Code::Call(request));
+        self.supervised(&suspect, work)?
+    }
+
     /// Passes a command to the code for its kind.
     fn run(
         &mut self,
@@ -260,7 +130,7 @@ impl ShardEvaluator {
         thread: ThreadKind,
     ) -> Outcome {
         let Some(kind) = &command.kind else {
-            return Err(Failure::invalid_field("kind", "no command is set").into());
+            return Err(Failure::invalid_field("kind", "no command is set"));
         };
 
         let reply = match kind {
@@ -276,16 +146,18 @@ impl ShardEvaluator {
 
             // Procedures.
             Kind::Call(request) => {
-                return self.call_unless_foreseen(command, request, transaction, thread);
+                return self.supervised_call(command, request, |evaluator| {
+                    evaluator.call_unless_foreseen(command, request, transaction, thread)
+                });
             }
             Kind::ReadCall(read) => self.read_call(command, read, transaction)?,
-            Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
-            Kind::RunBackfill(request) => return self.run_backfill(request, transaction, thread),
+            Kind::RunSchedule(request) => return self.run_schedule(request, transaction),
+            Kind::RunBackfill(request) => return self.run_backfill(request, transaction),
             Kind::RunTimer(request) => {
-                return timers::run(self, command, request, transaction, thread);
+                return timers::run(self, command, request, transaction);
             }
             Kind::DeliverMessages(request) => {
-                return message_batches::deliver(self, request, transaction, thread);
+                return message_batches::deliver(self, request, transaction);
             }
 
             // Timers and messages, apart from their handlers.
@@ -375,11 +247,11 @@ impl ShardEvaluator {
         self.forecasts
             .skip_if_foreseen(kind, request, transaction)?;
         if transaction.is_discarded() {
-            return Err(Deferral::Noted.into());
+            return Err(Failure::deferred());
         }
 
         let outcome = self.call(command, request, transaction, thread);
-        if !matches!(outcome, Err(Stopped::Deferred(_))) {
+        if !outcome.as_ref().is_err_and(Failure::is_deferred) {
             self.forecasts.learn(kind, request, transaction);
         }
         outcome
@@ -419,18 +291,20 @@ impl ShardEvaluator {
         command: &Command,
         read: &pb::ReadCall,
         transaction: &mut Transaction<'_>,
-    ) -> Result<reply::Kind, Stopped> {
+    ) -> Result<reply::Kind, Failure> {
         let Some(request) = &read.request else {
-            return Err(Failure::invalid_internal_field("request", "must be set").into());
+            return Err(Failure::invalid_internal_field("request", "must be set"));
         };
 
-        let (response, reads) = self.calls.read(
-            command.principal(),
-            request,
-            read.reports_reads,
-            transaction,
-            databases_of(&mut self.features),
-        )?;
+        let (response, reads) = self.supervised_call(command, request, |evaluator| {
+            evaluator.calls.read(
+                command.principal(),
+                request,
+                read.reports_reads,
+                transaction,
+                databases_of(&mut evaluator.features),
+            )
+        })?;
         if reads.is_none() {
             return Ok(reply::Kind::Call(Box::new(response)));
         }
@@ -445,7 +319,7 @@ impl ShardEvaluator {
         &mut self,
         request: &pb::Lock,
         transaction: &mut Transaction<'_>,
-    ) -> Result<reply::Kind, Stopped> {
+    ) -> Result<reply::Kind, Failure> {
         for feature in &mut self.features {
             feature.check_lock(request, transaction)?;
         }
@@ -531,15 +405,7 @@ impl Evaluator for ShardEvaluator {
         }
 
         let start = transaction.savepoint();
-        let mut outcome = self.dispatch(command, transaction, attempt);
-        for feature in &mut self.features {
-            let ended = feature.end_run(command, transaction);
-            if let Err(stopped) = ended
-                && !outcome.as_ref().is_err_and(Stopped::is_killed)
-            {
-                outcome = Err(stopped);
-            }
-        }
+        let outcome = self.take_steps(command, transaction, attempt, start);
 
         if outcome.is_ok() && !transaction.is_discarded() {
             for feature in &mut self.features {
@@ -610,31 +476,6 @@ fn without_procedure(reply: Reply) -> Evaluated {
         reply,
         procedure: None,
     }
-}
-
-/// Ends a command that was deferred, or has failed. A failure that depends on the data replaces the
-/// command's writes since `start`, and becomes the reply to the request id. Otherwise a delayed
-/// copy could take effect after the client was told of the refusal.
-#[cold]
-fn end_stopped(
-    command: &Command,
-    stopped: Stopped,
-    transaction: &mut Transaction<'_>,
-    start: Savepoint,
-) -> Outcome {
-    let Stopped::Failed(failure) = stopped else {
-        return Err(stopped);
-    };
-    let stores_refusals = describe(command).properties().stores_refusals;
-    let has_id = sessions::request_id(command).is_some();
-    if !stores_refusals || !has_id || !failure.reason.depends_on_data() {
-        return Err(failure.into());
-    }
-
-    transaction.rollback_to(start);
-    let reply = failure_reply(failure);
-    sessions::remember(transaction, command, &reply)?;
-    Ok(without_procedure(reply))
 }
 
 /// Returns a failure as a reply, which can be stored under a request id.

@@ -15,7 +15,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{CallRequest, DatabaseEffect};
 use cirrus_quarantine::Leak;
-use cirrus_replication::{Attempt, Shard, Stopped, ThreadKind};
+use cirrus_replication::{Attempt, Shard, ThreadKind};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -88,7 +88,7 @@ pub trait ShardFeature: Send {
         None
     }
 
-    /// Prepares for a run of a command. An error fails the command.
+    /// Prepares for a run of a command, and drops what is left of the last one. An error fails the command.
     fn begin_run(
         &mut self,
         command: &Command,
@@ -119,24 +119,14 @@ pub trait ShardFeature: Send {
         command: &Command,
         transaction: &mut Transaction<'_>,
         start: Savepoint,
-    ) -> Result<(), Stopped>;
-
-    /// Ends a run, whatever its outcome is. An error says what a deferred run waits for, and
-    /// replaces that outcome, unless the command was killed.
-    fn end_run(
-        &mut self,
-        _command: &Arc<Command>,
-        _transaction: &Transaction<'_>,
-    ) -> Result<(), Stopped> {
-        Ok(())
-    }
+    ) -> Result<(), Failure>;
 
     /// Learns of the writes since `start`, which are about to be proposed.
     fn observe_writes(&mut self, _transaction: &Transaction<'_>, _start: Savepoint) {}
 
     /// Defers another shard's transaction while the feature works on data that it wants to lock.
     fn check_lock(&mut self, lock: &Lock, transaction: &mut Transaction<'_>)
-    -> Result<(), Stopped>;
+    -> Result<(), Failure>;
 
     /// Drops the caches that may hold the data of erased users.
     fn forget_erased(&mut self);

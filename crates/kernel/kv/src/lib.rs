@@ -89,6 +89,7 @@ pub use number::parse_integer;
 pub use queries::{QueryDescription, Source, describe_query, footprint_of_query, slots_of_query};
 pub use reads::{filter_page, get, shard_scan};
 pub use state::bounds::check_key;
+pub use state::deferral::{Deferral, Preparation, StartOffload, WaitLimit, Work};
 pub use state::expiry::ExpiryCheck;
 pub use state::head::{Guard, Moment, ShardHead};
 pub use state::memory::MemoryView;

@@ -168,20 +168,6 @@ mod tests {
     }
 
     impl Scheduling for SlowExecutor {
-        fn is_thread_shared(&self) -> bool {
-            false
-        }
-
-        fn request_own_thread(&self) {}
-
-        fn needs_own_thread(&self) -> bool {
-            false
-        }
-
-        fn is_locked(&self, _key: &[u8]) -> bool {
-            false
-        }
-
         fn node_time_us(&self) -> Option<u64> {
             self.now_us.set(self.now_us.get() + self.step_us);
             Some(self.now_us.get())

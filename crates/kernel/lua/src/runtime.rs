@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cirrus_kv::Transaction;
+use cirrus_kv::{Deferral, Transaction};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::ProcedureDeclaration;
 use cirrus_proto::{Failure, Reason};
@@ -228,7 +228,8 @@ impl Runtime {
         transaction.set_read_only(false);
         // A run that needs another thread or the disk has ended with an ordinary error. A new
         // machine would cost as much as hundreds of calls.
-        let will_repeat = caught.is_ok() && transaction.scheduling().repeats_run();
+        let will_repeat = caught.is_ok()
+            && (transaction.needs_own_thread() || transaction.scheduling().needs_prefetch());
         let mut outcome = caught.unwrap_or_else(|_| Err(report_panic(&invocation)));
 
         // Once a kill is accepted, the call fails, even if its script has ended by itself.
@@ -363,7 +364,7 @@ impl Runtime {
         if was_killed {
             access.log.release();
         } else if must_move {
-            access.transaction.scheduling().request_own_thread();
+            access.transaction.defer(Deferral::OwnThread);
         } else if !access.transaction.is_discarded() {
             access.log.release();
         }
@@ -371,7 +372,7 @@ impl Runtime {
         // An exhausted budget and a fault of the node take precedence over the script's result,
         // since the script may have caught their errors. A deferral exhausts the budget only to
         // stop the script.
-        let is_deferred = matches!(&access.fault, Some(fault) if fault.reason == Reason::Deferred);
+        let is_deferred = access.fault.as_ref().is_some_and(Failure::is_deferred);
         if is_exhausted && !is_deferred {
             let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
             let failure = call_timeout(&library.name, function, cpu_limit);

@@ -48,22 +48,8 @@ impl MissedKeys {
 }
 
 impl Scheduling for MissedKeys {
-    fn is_thread_shared(&self) -> bool {
-        false
-    }
-
-    fn request_own_thread(&self) {}
-
-    fn needs_own_thread(&self) -> bool {
-        false
-    }
-
     fn needs_prefetch(&self) -> bool {
         !self.is_empty()
-    }
-
-    fn is_locked(&self, _key: &[u8]) -> bool {
-        false
     }
 }
 

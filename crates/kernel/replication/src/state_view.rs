@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_kv::{View, ViewError, Visit};
+use cirrus_kv::{Scheduling, View, ViewError, Visit};
 use cirrus_proto::cipher::{Cipher, is_sealed, no_cipher};
 use cirrus_proto::internal::v1::{LogId, Table};
 use cirrus_proto::merge::Direction;
@@ -226,6 +226,16 @@ impl<'a> BriefView<'a> {
             return self.give_up();
         }
         Ok(())
+    }
+}
+
+impl Scheduling for BriefView<'_> {
+    fn is_thread_shared(&self) -> bool {
+        true
+    }
+
+    fn needs_own_thread(&self) -> bool {
+        self.has_given_up()
     }
 }
 

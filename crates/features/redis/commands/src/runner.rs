@@ -421,8 +421,7 @@ impl<'r> RequestRun<'r> {
 
     /// Whether a unit's failure is that of the whole request.
     fn is_ended_by(&self, failure: &Failure, transaction: &Transaction<'_>) -> bool {
-        let must_run_elsewhere =
-            self.mode == RunMode::Read || transaction.scheduling().needs_own_thread();
+        let must_run_elsewhere = self.mode == RunMode::Read || transaction.needs_own_thread();
         must_run_elsewhere || failure.is_node_fault()
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_evaluator::{NodeContext, ShardFeature};
-use cirrus_kv::{Savepoint, Transaction};
+use cirrus_kv::{Deferral, Savepoint, Transaction, WaitLimit};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::redis_commit::Step;
 use cirrus_proto::internal::v1::{Command, Lock, RedisCommit, Reply, reply};
@@ -10,7 +10,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::RedisExecuteResponse;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_redis_commands::{RunMode, inspection};
-use cirrus_replication::{Attempt, Deferral, Stopped, ThreadKind, WaitLimit};
+use cirrus_replication::{Attempt, ThreadKind};
 
 use crate::guard::{self, Runner};
 
@@ -119,7 +119,7 @@ impl ShardFeature for ShardRedis {
         command: &Command,
         transaction: &mut Transaction<'_>,
         start: Savepoint,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), Failure> {
         let Some(runner) = &mut self.runner else {
             return Ok(());
         };
@@ -132,7 +132,7 @@ impl ShardFeature for ShardRedis {
         if respects_locks
             && let Some(lock_name) = runner.key_locks.find_conflict(transaction, start)
         {
-            return Err(wait_for(lock_name));
+            return Err(wait_for(lock_name, transaction));
         }
         Ok(())
     }
@@ -147,11 +147,11 @@ impl ShardFeature for ShardRedis {
         &mut self,
         lock: &Lock,
         transaction: &mut Transaction<'_>,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), Failure> {
         if let Some(runner) = &self.runner
             && let Some(lock_name) = runner.key_locks.find_held(&lock.users, transaction)
         {
-            return Err(wait_for(lock_name));
+            return Err(wait_for(lock_name, transaction));
         }
         Ok(())
     }
@@ -164,8 +164,8 @@ impl ShardFeature for ShardRedis {
     }
 }
 
-fn wait_for(lock_name: Bytes) -> Stopped {
-    Stopped::from(Deferral::LocalLock {
+fn wait_for(lock_name: Bytes, transaction: &Transaction<'_>) -> Failure {
+    transaction.defer(Deferral::LocalLock {
         key: lock_name,
         limit: WaitLimit::Deadline,
     })

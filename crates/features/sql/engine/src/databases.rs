@@ -66,7 +66,6 @@ pub struct Databases {
     slice: Option<Duration>,
     /// The same for each request that upgrades an existing database, if there is no `slice`.
     upgrade_slice: Option<Duration>,
-    has_yielded: bool,
     needed_staging: Staging,
     preparation: Preparation,
 }
@@ -128,7 +127,6 @@ impl Databases {
             counted: Statistics::default(),
             slice: None,
             upgrade_slice: None,
-            has_yielded: false,
             needed_staging: Staging::Nothing,
             preparation: Preparation::None,
         })
@@ -140,7 +138,6 @@ impl Databases {
     pub fn begin_command(&mut self, slice: Option<Duration>, prepared: Option<Prepared>) {
         self.slice = slice;
         self.upgrade_slice = None;
-        self.has_yielded = false;
         self.preparation = prepared.map_or(Preparation::None, Preparation::Replaying);
     }
 
@@ -149,11 +146,6 @@ impl Databases {
     pub fn begin_call(&mut self, upgrade_slice: Option<Duration>, prepared: Option<Prepared>) {
         self.begin_command(None, prepared);
         self.upgrade_slice = upgrade_slice;
-    }
-
-    /// Whether a request of the command has failed only because its slice ended.
-    pub fn has_yielded(&self) -> bool {
-        self.has_yielded
     }
 
     /// Returns the work that the last request found too large, and that the caller must run on a
@@ -292,7 +284,6 @@ impl Databases {
         let outcome = self.write(transaction, before.as_ref(), request, access);
 
         // Work that is too slow or too large is simply declined.
-        self.has_yielded = false;
         self.needed_staging = Staging::Nothing;
 
         Ok(match outcome {
@@ -763,7 +754,6 @@ impl Databases {
         }
 
         if running.budget.stopped() == Some(Stop::Yielded) {
-            self.has_yielded = true;
             return Err(Failure::deferred());
         }
         let results = match results {

@@ -23,7 +23,6 @@ use crate::databases::{self, Schemas, SharedPool, SqlCommands};
 use crate::reads::{QueryStream, SqlReads};
 use crate::shard::ShardSql;
 use crate::transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
-use crate::yielding::Yielding;
 
 /// The databases on a node.
 pub struct SqlFeature {
@@ -137,11 +136,10 @@ impl SqlFeature {
 
 impl Feature for SqlFeature {
     fn for_shard(&self, shard_id: u32) -> Box<dyn ShardFeature> {
-        let gate = Gate::new(shard_id, &self.large_changes);
+        let gate = Gate::new(shard_id, &self.large_changes, &self.node);
         Box::new(ShardSql {
             node: self.node.clone(),
             sql: self.new_databases(Visibility::Newest).with_gate(gate),
-            yielding: Yielding::default(),
             erasure_ended: self.erasure_ended.clone(),
         })
     }

@@ -4,24 +4,22 @@ use std::sync::Arc;
 
 use cirrus_evaluator::{AttachedDatabases, Claim, NodeContext, Rights, ShardFeature};
 use cirrus_kv::transactions::forecasts;
-use cirrus_kv::{Savepoint, Transaction, describe, has_sql};
+use cirrus_kv::{Savepoint, Transaction, WaitLimit, describe, has_sql};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Command, Lock, Reply, Table, reply};
 use cirrus_quarantine::{Code, Suspect};
-use cirrus_replication::{Attempt, Stopped, ThreadKind, WaitLimit};
+use cirrus_replication::{Attempt, ThreadKind};
 use cirrus_sql::{DatabaseId, database_of_entry};
 use tokio::sync::Notify;
 
 use crate::databases::{SqlCommands, one_shot};
-use crate::yielding::Yielding;
 
 /// One shard's databases.
 pub(crate) struct ShardSql {
     pub(crate) node: NodeContext,
     pub(crate) sql: SqlCommands,
-    pub(crate) yielding: Yielding,
     /// Has the node's open databases closed, which would hold up an executor for too long.
     pub(crate) erasure_ended: Arc<Notify>,
 }
@@ -33,7 +31,7 @@ impl ShardFeature for ShardSql {
         _: &Transaction<'_>,
         attempt: Attempt,
     ) -> Result<(), Failure> {
-        self.begin_slice(command, attempt)
+        self.sql.begin_slice(command, attempt)
     }
 
     fn evaluate(
@@ -72,7 +70,7 @@ impl ShardFeature for ShardSql {
         command: &Command,
         transaction: &mut Transaction<'_>,
         start: Savepoint,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), Failure> {
         // A deletion that a procedure has requested runs as a timer.
         if !matches!(command.kind, Some(Kind::DeleteUser(_) | Kind::RunTimer(_))) {
             return Ok(());
@@ -89,26 +87,12 @@ impl ShardFeature for ShardSql {
         Ok(())
     }
 
-    fn end_run(
-        &mut self,
-        command: &Arc<Command>,
-        transaction: &Transaction<'_>,
-    ) -> Result<(), Stopped> {
-        let after_slice = self.end_slice(command, transaction);
-        if let Some(gate) = &mut self.sql.gate
-            && let Some(deferral) = gate.take_deferral(command, transaction)
-        {
-            return Err(deferral.into());
-        }
-        after_slice
-    }
-
     fn check_lock(
         &mut self,
         lock: &Lock,
         transaction: &mut Transaction<'_>,
-    ) -> Result<(), Stopped> {
-        if let Some(gate) = &mut self.sql.gate {
+    ) -> Result<(), Failure> {
+        if let Some(gate) = &self.sql.gate {
             gate.check_lock(lock, transaction)?;
         }
         Ok(())
@@ -136,7 +120,7 @@ fn run(
             // A run that would only miss another shard's data is not worth its statements.
             forecasts::skip_if_remote(describe(command).scope(), transaction);
             if transaction.is_discarded() {
-                return Some(Err(transaction.defer()));
+                return Some(Err(Failure::deferred()));
             }
             sql.batch(request, transaction)
         }

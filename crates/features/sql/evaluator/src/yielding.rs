@@ -4,22 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_catalog::CatalogHandle;
-use cirrus_evaluator::{Claim, Shares};
-use cirrus_kv::{Transaction, has_sql};
+use cirrus_evaluator::{Claim, NodeContext};
+use cirrus_kv::{Deferral, Preparation, Transaction, has_sql};
 use cirrus_platform::chance::Seed;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SqlUpgrade};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_quarantine::Quarantine;
-use cirrus_replication::{Attempt, Deferral, Preparation, Stopped};
+use cirrus_replication::Attempt;
 use cirrus_sql::{DatabaseId, Prepared};
 use parking_lot::Mutex;
 
 use crate::databases::{CallUpgrades, Schemas, SqlCommands, database_message};
-use crate::shard::{ShardSql, suspect_in};
+use crate::shard::suspect_in;
 
 /// How long a command's statements may hold up its shard.
 const SLICE: Duration = Duration::from_millis(20);
@@ -29,8 +27,8 @@ const SLICE: Duration = Duration::from_millis(20);
 const SIMULATED_YIELD_INTERVAL: u64 = 4;
 
 /// What an evaluator needs to let commands yield.
-#[derive(Default)]
 pub(crate) struct Yielding {
+    node: NodeContext,
     /// Where a preparation puts its result, just before its command is evaluated again.
     delivered: Arc<Mutex<PreparedSql>>,
     /// Number of slices so far.
@@ -48,13 +46,10 @@ struct PreparedSql {
 
 /// Runs a command's statements, and charges their time.
 struct SqlPreparation {
-    command: Arc<Command>,
     /// The command's seed. `None` for a call, of which only an upgrade is prepared.
     seed: Option<Seed>,
     limits: SqlLimits,
-    catalog: Arc<CatalogHandle>,
-    shares: Arc<Shares>,
-    quarantine: Arc<Quarantine>,
+    node: NodeContext,
     result: PreparedSql,
     deliver_to: Arc<Mutex<PreparedSql>>,
 }
@@ -71,6 +66,14 @@ fn may_yield(command: &Command) -> bool {
 }
 
 impl Yielding {
+    pub(crate) fn new(node: &NodeContext) -> Yielding {
+        Yielding {
+            node: node.clone(),
+            delivered: Arc::default(),
+            slice_count: 0,
+        }
+    }
+
     /// Returns how long the next command's SQL may run before it yields. `None` means that it runs
     /// to its end without yielding.
     fn next_slice(&mut self, attempt: Attempt) -> Option<Duration> {
@@ -96,94 +99,72 @@ impl Yielding {
             PreparedSql::default()
         }
     }
+
+    /// Defers a command whose SQL has exceeded its slice, until that has run on another thread. For
+    /// a call, this is only the upgrade of the database `upgraded`.
+    pub(crate) fn require_preparation(
+        &self,
+        limits: SqlLimits,
+        upgraded: Option<DatabaseId>,
+        transaction: &Transaction<'_>,
+    ) -> Failure {
+        transaction.defer(Deferral::Preparation(Box::new(SqlPreparation {
+            seed: transaction.seed().filter(|_| upgraded.is_none()),
+            limits,
+            node: self.node.clone(),
+            result: PreparedSql {
+                outcomes: None,
+                upgraded,
+            },
+            deliver_to: self.delivered.clone(),
+        })))
+    }
 }
 
-impl ShardSql {
-    /// Gives a command's SQL a time slice, and the outcomes that were prepared for it. A call
-    /// yields only to let a slow upgrade of a database run.
+impl SqlCommands {
+    /// Ends the last command's time slice. Gives this command's SQL one, and the outcomes that were
+    /// prepared for it. A call yields only to let a slow upgrade of a database run.
     pub(crate) fn begin_slice(
         &mut self,
         command: &Command,
         attempt: Attempt,
     ) -> Result<(), Failure> {
-        let is_call = matches!(command.kind, Some(Kind::Call(_)));
-        if !is_call && !may_yield(command) {
-            return Ok(());
-        }
+        self.end_slice();
 
-        let slice = self.yielding.next_slice(attempt);
-        let PreparedSql { outcomes, upgraded } = self.yielding.take_prepared(attempt);
+        let is_call = matches!(command.kind, Some(Kind::Call(_)));
+        let Some(gate) = self.gate.as_mut().filter(|_| is_call || may_yield(command)) else {
+            return Ok(());
+        };
+
+        let slice = gate.yielding.next_slice(attempt);
+        let PreparedSql { outcomes, upgraded } = gate.yielding.take_prepared(attempt);
         if is_call {
-            self.sql.call_upgrades = Some(CallUpgrades {
+            self.call_upgrades = Some(CallUpgrades {
                 slice,
                 prepared: upgraded.zip(outcomes),
-                slow: None,
             });
         } else {
-            self.sql.databases()?.begin_command(slice, outcomes);
+            self.databases()?.begin_command(slice, outcomes);
         }
         Ok(())
-    }
-
-    /// Ends the slice, which must not apply to the next command. If the SQL has exceeded it, defers
-    /// the command until its statements have run on another thread.
-    pub(crate) fn end_slice(
-        &mut self,
-        command: &Arc<Command>,
-        transaction: &Transaction<'_>,
-    ) -> Result<(), Stopped> {
-        let upgrades = self.sql.call_upgrades.take();
-        if let Some(slow_database) = upgrades.and_then(|upgrades| upgrades.slow) {
-            return Err(self.preparation(command, None, Some(slow_database)).into());
-        }
-        if !may_yield(command) {
-            return Ok(());
-        }
-
-        let databases = self.sql.databases()?;
-        let has_yielded = databases.has_yielded();
-        databases.begin_command(None, None);
-        if has_yielded {
-            return Err(self.preparation(command, transaction.seed(), None).into());
-        }
-        Ok(())
-    }
-
-    /// Defers a command until its SQL has run on another thread. For a call, that is only the
-    /// upgrade of the database `upgraded`.
-    fn preparation(
-        &self,
-        command: &Arc<Command>,
-        seed: Option<Seed>,
-        upgraded: Option<DatabaseId>,
-    ) -> Deferral {
-        Deferral::Preparation(Box::new(SqlPreparation {
-            command: command.clone(),
-            seed,
-            limits: *self.sql.limits(),
-            catalog: self.node.catalog.clone(),
-            shares: self.node.shares.clone(),
-            quarantine: self.node.quarantine.clone(),
-            result: PreparedSql {
-                outcomes: None,
-                upgraded,
-            },
-            deliver_to: self.yielding.delivered.clone(),
-        }))
     }
 }
 
 impl SqlPreparation {
     /// Runs the command's statements ahead of its evaluation, and returns their outcomes for the
     /// executor to reuse.
-    fn record_outcomes(&self, transaction: &mut Transaction<'_>) -> Result<Prepared, Failure> {
-        let schemas = Schemas::Catalog(self.catalog.clone());
+    fn record_outcomes(
+        &self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<Prepared, Failure> {
+        let schemas = Schemas::Catalog(self.node.catalog.clone());
         let mut sql = SqlCommands::for_preparation(self.limits, schemas);
         sql.databases()?.begin_preparing();
 
         // A statement's failure is among the outcomes. Any other one occurs again when the command
         // is evaluated.
-        let _ = match &self.command.kind {
+        let _ = match &command.kind {
             Some(Kind::Batch(batch)) => sql.batch(batch, transaction),
             Some(Kind::SqlExecute(execute)) => sql.execute(execute, transaction),
             Some(Kind::SqlUpgrade(upgrade)) => sql.upgrade(upgrade, transaction),
@@ -202,19 +183,20 @@ impl SqlPreparation {
 }
 
 impl Preparation for SqlPreparation {
-    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    fn run(&mut self, command: &Command, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
         transaction.set_seed(self.seed);
 
-        let claim = Claim::of_command(&self.command);
-        let suspect = suspect_in(&self.command).expect("only commands with users' code yield");
+        let claim = Claim::of_command(command);
+        let suspect = suspect_in(command).expect("only commands with users' code yield");
         let record = || {
-            self.quarantine
-                .run(&suspect, || self.record_outcomes(transaction))?
+            self.node
+                .quarantine
+                .run(&suspect, || self.record_outcomes(command, transaction))?
         };
 
         // If SQLite cannot be used at all, or the command is quarantined, its evaluation reports
         // that.
-        self.result.outcomes = self.shares.measure(claim, record).ok();
+        self.result.outcomes = self.node.shares.measure(claim, record).ok();
         if let Some(outcomes) = &self.result.outcomes {
             outcomes.check_not_killed()?;
         }

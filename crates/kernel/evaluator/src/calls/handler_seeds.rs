@@ -10,7 +10,7 @@ use cirrus_kv::Transaction;
 use cirrus_limiter::{FairCache, Tenant};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{TimerOutcome, reply};
-use cirrus_replication::{Outcome, Stopped};
+use cirrus_replication::Outcome;
 use hashbrown::DefaultHashBuilder;
 
 /// Far more than a shard has under way. The others belong to timers that were cancelled meanwhile.
@@ -95,17 +95,16 @@ fn counts(outcome: &Outcome) -> bool {
             ),
             _ => true,
         },
-        Err(Stopped::Failed(failure)) => failure.is_permanent(),
-        Err(Stopped::Deferred(_)) => false,
+        Err(failure) => failure.is_permanent(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cirrus_kv::MemoryShard;
+    use cirrus_kv::{Deferral, MemoryShard};
     use cirrus_proto::internal::v1::{Reply, TimerTurn};
     use cirrus_proto::{Failure, Reason};
-    use cirrus_replication::{Deferral, Evaluated};
+    use cirrus_replication::Evaluated;
 
     use super::*;
 
@@ -132,22 +131,21 @@ mod tests {
     }
 
     #[test]
-    fn a_handler_keeps_its_seed_while_it_is_discarded_deferred_cordoned_or_postponed() {
+    fn a_handler_keeps_its_seed_while_it_is_discarded_cordoned_or_postponed() {
         let shard = MemoryShard::default();
         let mut seeds = HandlerSeeds::default();
         let done = Ok(turn(TimerOutcome::Done));
 
         let mut discarded = shard.begin();
         seeds.lend("reminder", b"ada", &mut discarded);
-        discarded.defer();
+        discarded.defer(Deferral::OwnThread);
         seeds.end_command(&done, &discarded);
         let first = discarded.seed();
 
         assert_ne!(run(&mut seeds, "invoice", &done), first);
-        let outcomes: [Outcome; 5] = [
-            Err(Deferral::OwnThread.into()),
+        let outcomes: [Outcome; 4] = [
             Ok(turn(TimerOutcome::Unspecified)),
-            Err(Failure::awaits_restore(b"bob").into()),
+            Err(Failure::awaits_restore(b"bob")),
             Ok(turn(TimerOutcome::Postponed)),
             done,
         ];
@@ -163,7 +161,7 @@ mod tests {
             Ok(turn(TimerOutcome::Done)),
             Ok(turn(TimerOutcome::Failed)),
             Ok(turn(TimerOutcome::SetAside)),
-            Err(Failure::new(Reason::Quarantined, "it has crashed").into()),
+            Err(Failure::new(Reason::Quarantined, "it has crashed")),
         ];
         for (index, outcome) in outcomes.iter().enumerate() {
             let first = run(&mut seeds, "reminder", outcome);

@@ -10,7 +10,7 @@ use cirrus_auth::{Policy, needs};
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, CatalogSnapshot, Found};
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
-use cirrus_kv::{Savepoint, Transaction};
+use cirrus_kv::{Deferral, Savepoint, Transaction};
 use cirrus_lua::{
     AnyKey, CallControl, CallOutcome, CallResult, CallScope, Frame, KeyScope, Runtime, Trace,
     check_trigger, eval_library, fit_arguments,
@@ -21,7 +21,7 @@ use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallEffect, CallRequest, CallResponse, CallStep, DryRun, Schedule};
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_quarantine::Leak;
-use cirrus_replication::{Deferral, Outcome, Stopped, ThreadKind, is_final};
+use cirrus_replication::{Outcome, ThreadKind, is_final};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -131,7 +131,7 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         databases: AttachedDatabases<'_>,
-    ) -> Result<CallResponse, Stopped> {
+    ) -> Result<CallResponse, Failure> {
         let callee = self.resolve(principal, request, transaction, thread)?;
         self.answer(request, &callee, transaction, thread, databases)
     }
@@ -146,7 +146,7 @@ impl CallRunner {
         reports_reads: bool,
         transaction: &mut Transaction<'_>,
         databases: AttachedDatabases<'_>,
-    ) -> Result<(CallResponse, Option<ReadSet>), Stopped> {
+    ) -> Result<(CallResponse, Option<ReadSet>), Failure> {
         let thread = if transaction.scheduling().is_thread_shared() {
             ThreadKind::Shared
         } else {
@@ -155,7 +155,7 @@ impl CallRunner {
         let mut callee = self.resolve(principal, request, transaction, thread)?;
         callee.reads = reports_reads.then(RefCell::default);
         if !callee.is_read_only() {
-            return Err(not_read_only(request).into());
+            return Err(not_read_only(request));
         }
 
         let response = self.answer(request, &callee, transaction, thread, databases)?;
@@ -176,7 +176,7 @@ impl CallRunner {
         tick: Tick,
         transaction: &mut Transaction<'_>,
         databases: AttachedDatabases<'_>,
-    ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
+    ) -> Result<(u64, Result<CallResponse, Failure>), Failure> {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = call_at(schedule, tick, None);
         let origin = Origin::Tick(schedule, tick);
@@ -190,8 +190,8 @@ impl CallRunner {
         let outcome = match answer {
             Ok(response) => Ok(response),
             // A lagging catalog or a damaged block is this node's problem, and not the tick's.
-            Err(Stopped::Failed(failure)) if !failure.is_node_fault() => Err(failure),
-            Err(stopped) => return Err(stopped),
+            Err(failure) if !failure.is_node_fault() => Err(failure),
+            Err(failure) => return Err(failure),
         };
         Ok((callee.library_version(), outcome))
     }
@@ -203,7 +203,7 @@ impl CallRunner {
         timer: &Timer,
         transaction: &mut Transaction<'_>,
         databases: AttachedDatabases<'_>,
-    ) -> Result<u64, Stopped> {
+    ) -> Result<u64, Failure> {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = timer.call()?;
         let index = transaction.head().catalog_index;
@@ -257,7 +257,7 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         mut databases: AttachedDatabases<'_>,
-    ) -> Result<CallResponse, Stopped> {
+    ) -> Result<CallResponse, Failure> {
         let callee = self.resolve(principal, request, transaction, thread)?;
 
         let before = transaction.savepoint();
@@ -272,9 +272,9 @@ impl CallRunner {
         );
         let outcome = match outcome {
             Ok(outcome) => Ok(outcome),
-            Err(stopped) if transaction.is_discarded() => return Err(stopped),
-            Err(Stopped::Failed(failure)) if is_result_of_dry_run(&failure) => Err(failure),
-            Err(stopped) => return Err(stopped),
+            Err(failure) if transaction.is_discarded() => return Err(failure),
+            Err(failure) if is_result_of_dry_run(&failure) => Err(failure),
+            Err(failure) => return Err(failure),
         };
 
         // A call that fails would write nothing.
@@ -306,10 +306,10 @@ impl CallRunner {
         request: &'r CallRequest,
         transaction: &Transaction<'_>,
         thread: ThreadKind,
-    ) -> Result<Callee<'r>, Stopped> {
+    ) -> Result<Callee<'r>, Failure> {
         // The compiler cannot be stopped, so it must not run on a shared thread.
         if request.eval.is_some() && thread == ThreadKind::Shared {
-            return Err(self.move_to_own_thread(request));
+            return Err(self.move_to_own_thread(request, transaction));
         }
 
         // Only the shard's own thread may wait for this node's catalog to catch up.
@@ -318,7 +318,7 @@ impl CallRunner {
             ThreadKind::Own => self.catalog.snapshot(index, CATALOG_WAIT)?,
             ThreadKind::Shared => match self.catalog.snapshot(index, Duration::ZERO) {
                 Ok(catalog) => catalog,
-                Err(_) => return Err(self.move_to_own_thread(request)),
+                Err(_) => return Err(self.move_to_own_thread(request, transaction)),
             },
         };
         self.resolve_in(catalog, Origin::Request, principal, request)
@@ -331,7 +331,7 @@ impl CallRunner {
         origin: Origin<'r>,
         principal: Principal<'r>,
         request: &'r CallRequest,
-    ) -> Result<Callee<'r>, Stopped> {
+    ) -> Result<Callee<'r>, Failure> {
         let procedure = ProcedureName::parse(&request.procedure)?;
         let found = match &request.eval {
             None => catalog.runnable(&procedure, &request.key)?,
@@ -393,7 +393,7 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         databases: AttachedDatabases<'_>,
-    ) -> Result<CallResponse, Stopped> {
+    ) -> Result<CallResponse, Failure> {
         let trace = request.trace.then(Trace::begin);
         let before = transaction.savepoint();
         let outcome = self.invoke(
@@ -408,17 +408,15 @@ impl CallRunner {
         let mut response = match outcome {
             Ok(outcome) => call_response(callee.library_version(), outcome),
             // A discarded run has no response, so a kill would be lost in one.
-            Err(stopped) if transaction.is_discarded() => return Err(stopped),
-            Err(Stopped::Failed(failure))
-                if request.failure_in_response && is_of_procedure(&failure) =>
-            {
+            Err(failure) if transaction.is_discarded() => return Err(failure),
+            Err(failure) if request.failure_in_response && is_of_procedure(&failure) => {
                 transaction.rollback_to(before);
                 CallResponse {
                     failure: Some(failure.into()),
                     ..self.failed_response(callee.library_version())
                 }
             }
-            Err(stopped) => return Err(stopped),
+            Err(failure) => return Err(failure),
         };
         if let Some(trace) = trace {
             response.steps = steps(trace);
@@ -427,7 +425,7 @@ impl CallRunner {
         if let Err(too_large) = check_response_size(request, &response, transaction.limits()) {
             transaction.rollback_to(before);
             if !request.failure_in_response {
-                return Err(too_large.into());
+                return Err(too_large);
             }
             // A live query needs the reads, so that it runs again once the data has shrunk.
             response = CallResponse {
@@ -457,17 +455,17 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         databases: AttachedDatabases<'_>,
-    ) -> Result<CallOutcome, Stopped> {
+    ) -> Result<CallOutcome, Failure> {
         if let Some(refusal) = transaction.refusal() {
             if !transaction.is_discarded() {
                 self.record_failure(request, callee, refusal, &[]);
             }
-            return Err(refusal.clone().into());
+            return Err(refusal.clone());
         }
         // If this version is not loaded yet, the call may be slow, even if calls to earlier
         // versions were quick.
         if thread == ThreadKind::Shared && !self.is_ready_for(callee) {
-            return Err(self.move_to_own_thread(request));
+            return Err(self.move_to_own_thread(request, transaction));
         }
 
         let library_scope = callee.library_scope(request, Some(&self.rights));
@@ -503,10 +501,10 @@ impl CallRunner {
             self.governor.begin(called, began)?
         };
         if !self.cold_procedures.is_empty()
-            && let Err(stopped) = self.expect_key(request, transaction)
+            && let Err(failure) = self.expect_key(request, transaction)
         {
             permit.give_up(Duration::ZERO, began);
-            return Err(stopped);
+            return Err(failure);
         }
         let mut databases = CallDatabases::new(databases, &callee.found);
         let outcome = if request.eval.is_some() {
@@ -520,9 +518,9 @@ impl CallRunner {
         let cpu = self.runtime.cpu_of_last_call();
 
         // A run that will be repeated does not count as a call that has ended.
-        if transaction.scheduling().needs_own_thread() {
+        if transaction.needs_own_thread() {
             permit.give_up(cpu, began + took);
-            return Err(self.move_to_own_thread(request));
+            return Err(self.move_to_own_thread(request, transaction));
         }
         if transaction.is_discarded() {
             permit.give_up(cpu, began + took);
@@ -533,9 +531,9 @@ impl CallRunner {
                 self.count_call(request, callee, &outcome, took, transaction);
             } else if transaction.scheduling().needs_prefetch() {
                 self.note_cold(&request.procedure);
-                return Err(Deferral::Noted.into());
+                return Err(Failure::deferred());
             }
-            return Ok(outcome?);
+            return outcome;
         }
 
         // The call has logged, and is counted now, so a quota's reads should not repeat it.
@@ -559,7 +557,7 @@ impl CallRunner {
         if !runs_again {
             self.count_call(request, callee, &outcome, took, transaction);
         }
-        Ok(outcome?)
+        outcome
     }
 
     /// Whether the runtime has loaded and analysed the procedure, and all that it requires.
@@ -576,15 +574,14 @@ impl CallRunner {
         &self,
         request: &CallRequest,
         transaction: &Transaction<'_>,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), Failure> {
         if !self.cold_procedures.contains(&request.procedure) {
             return Ok(());
         }
         let scheduling = transaction.scheduling();
         match scheduling.expect_value(&request.key) {
-            Ok(()) => Ok(()),
-            Err(_) if scheduling.needs_prefetch() => Err(Deferral::Noted.into()),
-            Err(error) => Err(Failure::from(error).into()),
+            Err(_) if scheduling.needs_prefetch() => Err(Failure::deferred()),
+            expected => Ok(expected?),
         }
     }
 
@@ -596,9 +593,13 @@ impl CallRunner {
     }
 
     /// Defers a call to the shard's own thread. Its procedure no longer counts as quick.
-    fn move_to_own_thread(&mut self, request: &CallRequest) -> Stopped {
+    fn move_to_own_thread(
+        &mut self,
+        request: &CallRequest,
+        transaction: &Transaction<'_>,
+    ) -> Failure {
         self.quick.record(&request.procedure, None);
-        Deferral::OwnThread.into()
+        transaction.defer(Deferral::OwnThread)
     }
 
     /// Adds a call that has ended to the metrics, its version's counts, and the failed calls.

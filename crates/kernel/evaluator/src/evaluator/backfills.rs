@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::{BackfillEffect, BackfillOutcome, RunBackfill, r
 use cirrus_proto::v1::{self, BackfillState, CallRequest, DryRun};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
-use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
+use cirrus_replication::{Evaluated, ThreadKind};
 
 use super::{ShardEvaluator, evaluated};
 use crate::features::databases_of;
@@ -56,11 +56,7 @@ impl ShardEvaluator {
         &mut self,
         request: &RunBackfill,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
-        if thread == ThreadKind::Shared {
-            return Err(Deferral::OwnThread.into());
-        }
+    ) -> Result<Evaluated, Failure> {
         let Some(record) = self.running_backfill(request, transaction)? else {
             return Ok(Turn::new(BackfillEffect::Unspecified).into_evaluated());
         };
@@ -133,7 +129,7 @@ impl ShardEvaluator {
         record: BackfillRecord,
         request: &RunBackfill,
         transaction: &mut Transaction<'_>,
-    ) -> Result<Turn, Stopped> {
+    ) -> Result<Turn, Failure> {
         let call = CallRequest {
             procedure: record.backfill.procedure,
             key: request.user.clone(),

@@ -127,7 +127,7 @@ impl Cordons {
             }
             Some(Kind::Lock(lock)) => {
                 let user = lock.users.iter().find(|user| self.contains(user))?;
-                Some(Err(refusal(user).into()))
+                Some(Err(refusal(user)))
             }
             _ => None,
         }

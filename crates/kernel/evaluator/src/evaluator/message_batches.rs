@@ -23,9 +23,7 @@ use cirrus_proto::internal::v1::{
     Unbatched, reply,
 };
 use cirrus_proto::v1::TimerId;
-use cirrus_replication::{
-    Attempt, Deferral, Evaluated, Evaluator as _, Outcome, Stopped, ThreadKind, is_final,
-};
+use cirrus_replication::{Attempt, Evaluated, Evaluator as _, Outcome, ThreadKind, is_final};
 use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated, timers};
@@ -78,11 +76,7 @@ pub(super) fn deliver(
     evaluator: &mut ShardEvaluator,
     request: &DeliverMessages,
     transaction: &mut Transaction<'_>,
-    thread: ThreadKind,
 ) -> Outcome {
-    if thread == ThreadKind::Shared {
-        return Err(Deferral::OwnThread.into());
-    }
     if has_rate_quota(evaluator, &request.sender) {
         return Ok(all_unbatched(request));
     }
@@ -127,7 +121,7 @@ pub(super) fn deliver(
             batch.reply.turns.is_empty(),
             "no batch is discarded after a delivery has counted"
         );
-        return Err(Deferral::Noted.into());
+        return Err(Failure::deferred());
     }
 
     // Until here, the batch might have run again, and would then have needed the same seeds.
@@ -309,11 +303,9 @@ impl Batch<'_> {
 
         match self.evaluator.evaluate(&command, nested, NESTED_ATTEMPT) {
             // After the quarantine has aborted a handler, no transaction may be used any more.
-            Err(Stopped::Failed(failure)) if is_final(failure.reason) => Err(failure),
+            Err(failure) if is_final(failure.reason) => Err(failure),
             _ if nested.is_discarded() => Ok(None),
-            Ok(evaluated) => Ok(Some(evaluated)),
-            Err(Stopped::Deferred(_)) => Ok(None),
-            Err(Stopped::Failed(failure)) => Err(failure),
+            outcome => outcome.map(Some),
         }
     }
 }

@@ -7,12 +7,12 @@ use cirrus_catalog::{CATALOG_WAIT, CatalogSnapshot};
 use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{self, Next, Tick};
-use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::{RunSchedule, ScheduleTurn, reply};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Schedule, ScheduleRun};
+use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
-use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
+use cirrus_replication::Evaluated;
 use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated};
@@ -31,12 +31,7 @@ impl ShardEvaluator {
         &mut self,
         request: &RunSchedule,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Evaluated, Stopped> {
-        if thread == ThreadKind::Shared {
-            return Err(Deferral::OwnThread.into());
-        }
-
+    ) -> Result<Evaluated, Failure> {
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;
         let slots = self.catalog.slots_of(self.shard_id, transaction.head())?;
@@ -96,7 +91,7 @@ impl ShardEvaluator {
         schedule: &Schedule,
         tick: Tick,
         transaction: &mut Transaction<'_>,
-    ) -> Result<ScheduleRun, Stopped> {
+    ) -> Result<ScheduleRun, Failure> {
         let began = Instant::now();
         let before = transaction.savepoint();
         let suspect = Suspect {
@@ -112,14 +107,14 @@ impl ShardEvaluator {
                 this.calls
                     .tick(catalog, schedule, tick, transaction, databases)
             })?,
-            Err(refusal) => Err(refusal.into()),
+            Err(refusal) => Err(refusal),
         };
 
         let (library_version, outcome) = match ticked {
             Ok(ended) => ended,
             // The call has not started, so no version has run.
-            Err(Stopped::Failed(failure)) if !failure.is_node_fault() => (0, Err(failure)),
-            Err(stopped) => return Err(stopped),
+            Err(failure) if !failure.is_node_fault() => (0, Err(failure)),
+            Err(failure) => return Err(failure),
         };
 
         if !transaction.is_discarded() {

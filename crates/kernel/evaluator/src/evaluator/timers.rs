@@ -19,7 +19,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
-use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
+use cirrus_replication::Evaluated;
 use tokio::time::Instant;
 
 use super::erased_users::ErasedUsers;
@@ -34,12 +34,7 @@ pub(super) fn run(
     command: &Command,
     request: &RunTimer,
     transaction: &mut Transaction<'_>,
-    thread: ThreadKind,
-) -> Result<Evaluated, Stopped> {
-    if thread == ThreadKind::Shared {
-        return Err(Deferral::OwnThread.into());
-    }
-
+) -> Result<Evaluated, Failure> {
     let timer = match &request.id {
         Some(id) => Timer::due(transaction, id)?,
         None => None,
@@ -99,12 +94,12 @@ pub(super) fn run(
         user: &user,
     };
     let handled = match earlier_failure {
-        Some(failure) => Err(Stopped::Failed(failure)),
+        Some(failure) => Err(failure),
         None => {
             let handled = evaluator.supervised(&suspect, |evaluator| {
                 run_handler(evaluator, command, &timer, claim, transaction)
             })?;
-            if matches!(&handled, Err(Stopped::Failed(failure)) if failure.is_awaiting_restore()) {
+            if handled.as_ref().is_err_and(Failure::is_awaiting_restore) {
                 return Ok(cordons::pause_handler(transaction, before));
             }
             if !transaction.is_discarded() {
@@ -112,8 +107,8 @@ pub(super) fn run(
             }
             match handled {
                 // These are problems of the node, after which nothing can be written.
-                Err(Stopped::Failed(failure)) if failure.is_node_fault() => {
-                    return Err(failure.into());
+                Err(failure) if failure.is_node_fault() => {
+                    return Err(failure);
                 }
                 handled => handled,
             }
@@ -126,13 +121,12 @@ pub(super) fn run(
         }
         Ok(Some(version)) => (TimerOutcome::Done, Some((timer.stored.procedure, version))),
         Ok(None) => (TimerOutcome::Done, None),
-        Err(Stopped::Failed(failure)) => {
+        Err(failure) => {
             transaction.rollback_to(before);
             // No running drop has selected it, and its new state must not change that.
             timer.stored.spared_by = holds.drop_tokens();
             (timer.fail(transaction, failure), None)
         }
-        Err(stopped) => return Err(stopped),
     };
 
     // Failed attempts are charged, too, since they rewrite the timer's record with its value.
@@ -149,18 +143,14 @@ pub(super) fn run(
     })
 }
 
-/// Offers a handler's run to the log of slow requests, unless it is deferred.
+/// Offers a handler's run to the log of slow requests.
 fn note_run(
     evaluator: &ShardEvaluator,
     timer: &Timer,
     took: Duration,
-    handled: &Result<Option<u64>, Stopped>,
+    handled: &Result<Option<u64>, Failure>,
 ) {
-    let failure = match handled {
-        Ok(_version) => None,
-        Err(Stopped::Failed(failure)) => Some(failure),
-        Err(_deferred) => return,
-    };
+    let failure = handled.as_ref().err();
     evaluator
         .quarantine
         .monitor()
@@ -270,7 +260,7 @@ fn run_handler(
     timer: &Timer,
     claim: Claim<'_>,
     transaction: &mut Transaction<'_>,
-) -> Result<Option<u64>, Stopped> {
+) -> Result<Option<u64>, Failure> {
     let erased = ErasedUsers::since(timer, evaluator, transaction)?;
     let ShardEvaluator {
         calls,

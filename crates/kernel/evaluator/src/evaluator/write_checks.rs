@@ -6,7 +6,6 @@ use cirrus_kv::{QuotaRule, Savepoint, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::{Failure, Principal};
-use cirrus_replication::Stopped;
 
 use super::ShardEvaluator;
 use crate::quotas::{Growth, growth_since};
@@ -21,7 +20,7 @@ impl ShardEvaluator {
         policy: &Policy,
         transaction: &mut Transaction<'_>,
         start: Savepoint,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), Failure> {
         for feature in &mut self.features {
             feature.check_writes(command, transaction, start)?;
         }

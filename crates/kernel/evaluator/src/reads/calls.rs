@@ -6,9 +6,9 @@
 //! run is dropped, and the call begins again on a snapshot and another thread, with the same seed.
 //! Runtimes are few, so a call also begins again instead of keeping one while a slow disk reads.
 
-use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use cirrus_catalog::CatalogHandle;
 use cirrus_kv::transactions::{Interruption, Isolation};
@@ -22,9 +22,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
 use cirrus_proto::{Failure, OwnedPrincipal, Reason};
 use cirrus_quarantine::{Code, Leak, Quarantine};
-use cirrus_replication::{
-    BriefView, ImpatientView, Shard, ShardClock, SnapshotView, Stopped, is_final,
-};
+use cirrus_replication::{BriefView, ImpatientView, Shard, ShardClock, SnapshotView, is_final};
 use cirrus_storage::{Miss, ShardState};
 use tokio::time::Instant;
 
@@ -88,7 +86,7 @@ impl Reader {
             )
         };
         let suspect = Claim::of_command(command).suspect(Code::Call(request));
-        match query_answer(quarantine.run_with(&suspect, self, call)?)? {
+        match query_answer(quarantine.run_with(&suspect, self, call)??) {
             query_result::Kind::Call(response) => Ok(reply::Kind::Call(response)),
             query_result::Kind::CallWithReads(answer) => Ok(reply::Kind::CallWithReads(answer)),
             _ => Err(Failure::bug(
@@ -259,30 +257,6 @@ struct ReadCall {
     quarantine: Arc<Quarantine>,
 }
 
-/// The scheduling of a call on a thread of the async runtime.
-struct BriefRun<'a> {
-    view: BriefView<'a>,
-    has_requested_thread: Cell<bool>,
-}
-
-impl Scheduling for BriefRun<'_> {
-    fn is_thread_shared(&self) -> bool {
-        true
-    }
-
-    fn request_own_thread(&self) {
-        self.has_requested_thread.set(true);
-    }
-
-    fn needs_own_thread(&self) -> bool {
-        self.has_requested_thread.get() || self.view.has_given_up()
-    }
-
-    fn is_locked(&self, _key: &[u8]) -> bool {
-        false
-    }
-}
-
 impl ReadCall {
     fn claim(&self) -> Claim<'_> {
         Claim::new(
@@ -310,20 +284,16 @@ impl ReadCall {
 
     /// Like [`Self::run`], on this thread. Returns `None` if the call needs another one.
     fn run_briefly(&self, reader: &mut Reader, shard: &Shard) -> Option<CallRun> {
-        let brief = BriefRun {
-            view: BriefView::new(shard.state()),
-            has_requested_thread: Cell::new(false),
-        };
-        let outcome = self.run(reader, &brief.view, Some(&brief));
+        let view = BriefView::new(shard.state());
+        let outcome = self.run(reader, &view, Some(&view));
 
         // Whatever the outcome is, it may rest on a read that was given up.
-        if brief.needs_own_thread() {
-            return None;
-        }
-        Some(outcome)
+        let must_move = view.has_given_up() || outcome.as_ref().is_err_and(Failure::is_deferred);
+        (!must_move).then_some(outcome)
     }
 
     /// Runs the call on a view that does not change. `scheduling` is set if the view may give up.
+    /// Fails with [`Failure::deferred`] if the call must leave a shared thread.
     fn run(
         &self,
         reader: &mut Reader,
@@ -380,31 +350,24 @@ impl ReadCall {
         let supervised = || self.quarantine.run_with(&suspect, reader, call);
         let outcome = self.shares.measure(claim, supervised)?;
 
-        if let Some(scheduling) = scheduling
-            && scheduling.is_thread_shared()
-            && matches!(outcome, Err(Stopped::Deferred(_)))
-        {
-            scheduling.request_own_thread();
+        if transaction.needs_own_thread() {
+            return Err(Failure::deferred());
         }
 
-        let answer = query_answer(outcome);
+        let answer = outcome.map(query_answer);
         Ok(conclude(answer, &isolation, &transaction, self.seed))
     }
 }
 
 /// Converts what a runner returns into a query's answer.
-fn query_answer(
-    outcome: Result<(CallResponse, Option<ReadSet>), Stopped>,
-) -> Result<query_result::Kind, Failure> {
-    match outcome {
-        Ok((response, None)) => Ok(query_result::Kind::Call(Box::new(response))),
-        Ok((response, reads)) => Ok(query_result::Kind::CallWithReads(Box::new(CallWithReads {
-            response: Some(response),
-            reads,
-        }))),
-        Err(Stopped::Failed(failure)) => Err(failure),
-        Err(Stopped::Deferred(_)) => Err(Failure::deferred()),
+fn query_answer((response, reads): (CallResponse, Option<ReadSet>)) -> query_result::Kind {
+    if reads.is_none() {
+        return query_result::Kind::Call(Box::new(response));
     }
+    query_result::Kind::CallWithReads(Box::new(CallWithReads {
+        response: Some(response),
+        reads,
+    }))
 }
 
 /// Decides whether a call's answer stands, or the call must run again: on its shard's leader if its

@@ -1,6 +1,7 @@
 //! A shard's state, and the transaction through which a command reads and changes it.
 
 pub(crate) mod bounds;
+pub(crate) mod deferral;
 pub mod effect;
 pub(crate) mod encoding;
 pub(crate) mod expiry;

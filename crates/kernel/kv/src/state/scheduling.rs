@@ -1,22 +1,21 @@
-//! What a running command learns from its shard's scheduler, and asks of it.
+//! What a running command learns from its shard's scheduler.
 
 use cirrus_proto::internal::v1::Table;
 
 use crate::ViewError;
 
-/// The scheduler's side of one evaluation. Code that is deep inside a command reaches it through
-/// the command's [`Transaction`](crate::Transaction), so that no error has to carry the request
-/// through Lua or SQLite.
+/// The surroundings of one run. Code that is deep inside a command reaches them through the
+/// command's [`Transaction`](crate::Transaction). The defaults are those outside an executor.
 pub trait Scheduling {
     /// Whether other tasks wait for the calling thread, so that the command must be brief.
-    fn is_thread_shared(&self) -> bool;
+    fn is_thread_shared(&self) -> bool {
+        false
+    }
 
-    /// Discards this run, and has the command evaluated again on its shard's own thread. Only call
-    /// this on a shared thread.
-    fn request_own_thread(&self);
-
-    /// Whether that was requested, or a read needs that thread.
-    fn needs_own_thread(&self) -> bool;
+    /// Whether a read has failed because it must not wait on a shared thread.
+    fn needs_own_thread(&self) -> bool {
+        false
+    }
 
     /// Whether a read has failed because its data is not in memory. The command is evaluated again
     /// once that has been prefetched from the disk.
@@ -24,8 +23,8 @@ pub trait Scheduling {
         false
     }
 
-    /// Whether this run is discarded for one of these two reasons.
-    fn repeats_run(&self) -> bool {
+    /// Whether a read has failed for one of these two reasons.
+    fn has_stopped_read(&self) -> bool {
         self.needs_own_thread() || self.needs_prefetch()
     }
 
@@ -55,7 +54,9 @@ pub trait Scheduling {
     }
 
     /// Whether somebody holds the lock with this key in the leader's memory.
-    fn is_locked(&self, key: &[u8]) -> bool;
+    fn is_locked(&self, _key: &[u8]) -> bool {
+        false
+    }
 
     /// Reads the node's clock, in Unix microseconds, if the scheduler has one.
     fn node_time_us(&self) -> Option<u64> {
@@ -67,18 +68,4 @@ pub trait Scheduling {
 /// local lock.
 pub(super) struct Unscheduled;
 
-impl Scheduling for Unscheduled {
-    fn is_thread_shared(&self) -> bool {
-        false
-    }
-
-    fn request_own_thread(&self) {}
-
-    fn needs_own_thread(&self) -> bool {
-        false
-    }
-
-    fn is_locked(&self, _key: &[u8]) -> bool {
-        false
-    }
-}
+impl Scheduling for Unscheduled {}

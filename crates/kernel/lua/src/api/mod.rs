@@ -346,9 +346,7 @@ impl<'a, 'v> Access<'a, 'v> {
                     self.fault = Some(failure.clone());
                 }
                 // A script that retried with `pcall` would only hold up its shard.
-                if failure.reason == Reason::Deferred
-                    || self.transaction.scheduling().needs_prefetch()
-                {
+                if failure.is_deferred() || self.transaction.scheduling().needs_prefetch() {
                     self.budget.exhaust();
                 }
                 (failure.to_string(), failure)

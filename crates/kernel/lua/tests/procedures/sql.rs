@@ -52,7 +52,7 @@ impl SqlDatabases for Echo {
                     Err(Failure::new(Reason::CallTimeout, "too long"))
                 }
                 "killed" => Err(Failure::new(Reason::SqlKilled, "killed")),
-                "deferred" => Err(transaction.defer()),
+                "deferred" => Err(transaction.defer(cirrus_kv::Deferral::KeyRing)),
                 "not ready" => Err(Failure::new(Reason::NotReady, "the catalog lags")),
                 "write" => transaction
                     .put(

@@ -13,8 +13,7 @@
 //! cannot be created or the thread cannot be started, the executor ends, and its group is
 //! restarted.
 
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use cirrus_kv::transactions::{Interruption, Isolation};
 use cirrus_kv::{ShardHead, Transaction, View, describe};
@@ -282,7 +281,7 @@ pub(super) fn run_preparation(
         ..
     } = job;
     let Some(RemoteView { data, shard_slots }) = remote else {
-        let outcome = preparation.run(&mut Transaction::new(view, head, limits));
+        let outcome = preparation.run(&command, &mut Transaction::new(view, head, limits));
         return match outcome {
             Ok(()) => Prepared::Done(preparation),
             Err(failure) => Prepared::Failed(failure),
@@ -301,7 +300,10 @@ pub(super) fn run_preparation(
         describe(&command).scope(),
     )
     .with_remote(&data, clock.clocks_of_run(&head, &data));
-    if let Err(failure) = preparation.run(&mut Transaction::isolated(&isolation, head, limits)) {
+    if let Err(failure) = preparation.run(
+        &command,
+        &mut Transaction::isolated(&isolation, head, limits),
+    ) {
         return Prepared::Failed(failure);
     }
 

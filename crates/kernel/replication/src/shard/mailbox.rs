@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_diagnosis::{KillableWork, NAME_BYTES_MAX, Uncertainty, visible_user};
-use cirrus_kv::describe;
+use cirrus_kv::{Preparation, describe};
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply};
@@ -17,7 +17,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::errors::replica_stopped;
-use crate::shard::evaluator::Preparation;
 use crate::shard::prefetches::Prefetches;
 use crate::shard::runs::Runs;
 use crate::shard::scheduler::{Event, LockRequest, Place};

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::{Cost, describe};
+use cirrus_kv::{Cost, Deferral, describe};
 use cirrus_proto::internal::v1::Table;
 use cirrus_storage::{Miss, PrefetchBudget, ShardState};
 
-use crate::shard::evaluator::{Deferral, Evaluator};
+use crate::shard::evaluator::Evaluator;
 use crate::shard::mailbox::Envelope;
 use crate::shard::scheduler::Scheduler;
 

@@ -374,7 +374,6 @@ fn what_is_too_slow_or_too_large_is_declined_and_leaves_nothing() {
         &statements(&["INSERT INTO audit VALUES (1)"]),
     );
     assert_eq!(outcome, OneShotOutcome::Declined);
-    assert!(!server.shard.databases.has_yielded());
 
     server.shard.databases.begin_command(None, None);
     assert_eq!(server.contents(), before);

@@ -35,7 +35,11 @@ fn a_prepared_outcome_is_used_only_if_the_database_is_unchanged() {
         shard
             .databases
             .begin_command(Some(Duration::ZERO), prepared);
-        let outcome = (shard.commit(command).is_ok(), shard.databases.has_yielded());
+        let committed = shard.commit(command);
+        let outcome = (
+            committed.is_ok(),
+            committed.is_err_and(|failure| failure.is_deferred()),
+        );
         shard.databases.begin_command(None, None);
         outcome
     };

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, CatalogSnapshot};
-use cirrus_kv::{Transaction, evaluate_batch, named_database};
+use cirrus_kv::{Deferral, Transaction, WaitLimit, evaluate_batch, named_database};
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{self as pb, reply};
 use cirrus_proto::limits::{SqlLimits, check_response_bytes};
@@ -15,7 +15,6 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Leak;
-use cirrus_replication::WaitLimit;
 use cirrus_sql::{
     CommandChanges, ConnectionPool, DatabaseId, Databases, DoubleQuotes, OneShotOutcome, Prepared,
     Removal, Request, ResultSet, Schema, Spent, Staging, Visibility, blame_upgrade,
@@ -51,8 +50,6 @@ pub(crate) struct CallUpgrades {
     pub(crate) slice: Option<Duration>,
     /// An upgrade that has run on a snapshot.
     pub(crate) prepared: Option<(DatabaseId, Prepared)>,
-    /// The first database whose upgrade has taken longer than the slice.
-    pub(crate) slow: Option<DatabaseId>,
 }
 
 impl CallUpgrades {
@@ -74,14 +71,6 @@ impl CallUpgrades {
         }
         databases.begin_call(self.slice, None);
         Ok(())
-    }
-
-    /// Notes the database if its upgrade has exceeded the slice, and ends the slice.
-    fn end_request(&mut self, databases: &mut Databases, id: &DatabaseId) {
-        if databases.has_yielded() {
-            self.slow.get_or_insert_with(|| id.clone());
-        }
-        databases.begin_command(None, None);
     }
 }
 
@@ -170,6 +159,15 @@ impl SqlCommands {
         }
     }
 
+    /// Drops the time slice and the prepared outcomes of the last command.
+    #[inline]
+    pub(crate) fn end_slice(&mut self) {
+        self.call_upgrades = None;
+        if let Some(databases) = &mut self.databases {
+            databases.begin_command(None, None);
+        }
+    }
+
     /// Forgets which databases the last call has used.
     pub(crate) fn forget_last_call(&mut self) {
         self.call_usage = CallUsage::default();
@@ -205,7 +203,7 @@ impl SqlCommands {
         limit: WaitLimit,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        match &mut self.gate {
+        match &self.gate {
             Some(gate) => gate.check_write(id, limit, transaction),
             None => Ok(()),
         }
@@ -229,8 +227,8 @@ impl SqlCommands {
     }
 
     /// Returns the error with which a failed request ends. If it has failed only because it or its
-    /// upgrade needs a private copy, has the gate defer it. Remembers a failed upgrade for
-    /// `record_upgrade_failure`.
+    /// upgrade needs a private copy or more time, has the gate defer it. Remembers a failed upgrade
+    /// for `record_upgrade_failure`.
     fn handle_failure(
         &mut self,
         failure: Failure,
@@ -242,20 +240,22 @@ impl SqlCommands {
             .databases
             .as_mut()
             .map_or(Staging::Nothing, Databases::take_needed_staging);
-        // A request that is deferred and needs no copy has yielded. `end_slice` prepares it.
-        if needed == Staging::Nothing && failure.reason == Reason::Deferred {
-            return transaction.defer();
-        }
-        // A real call would wait for its large upgrade, and then succeed. A shadow cannot.
-        if needed != Staging::Nothing && self.is_shadow() {
-            return transaction.defer();
-        }
-        match (&mut self.gate, needed) {
+        match (&self.gate, needed) {
             (Some(gate), Staging::Upgrade) => {
                 return gate.require_upgrade(id, is_rollout, transaction);
             }
             (Some(gate), Staging::Request) => return gate.require_private_copy(transaction),
-            (None, _) | (_, Staging::Nothing) => {}
+            // A request that is deferred and needs no copy has exceeded its slice.
+            (Some(gate), Staging::Nothing) if failure.is_deferred() => {
+                let upgraded = self.call_upgrades.is_some().then_some(id);
+                let yielding = &gate.yielding;
+                return yielding.require_preparation(self.limits, upgraded, transaction);
+            }
+            // A real call would wait for its large upgrade, which nobody starts for a shadow.
+            (None, Staging::Upgrade | Staging::Request) if self.is_shadow() => {
+                return transaction.defer(Deferral::Task(Box::pin(std::future::pending())));
+            }
+            _ => {}
         }
 
         if failure.reason == Reason::SchemaUpgradeFailed {
@@ -457,8 +457,8 @@ impl SqlCommands {
             }
             outcome => outcome,
         };
-        if let Some((upgrades, _)) = call_upgrades {
-            upgrades.end_request(databases, &id);
+        if call_upgrades.is_some() {
+            databases.begin_command(None, None);
         }
 
         let found_version = databases.take_found_version();

@@ -4,45 +4,40 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::Transaction;
+use cirrus_evaluator::NodeContext;
 use cirrus_kv::transactions::lock_name_of_user;
-use cirrus_proto::internal::v1::{Command, Lock, Table};
+use cirrus_kv::{Deferral, Transaction, WaitLimit};
+use cirrus_proto::internal::v1::{Lock, Table};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{Deferral, WaitLimit};
 use cirrus_sql::{DatabaseId, database_of_entry, decode_entry, entry_key};
 
 use super::large::{LargeChanges, Upgrade};
 use crate::databases::schema_of;
+use crate::yielding::Yielding;
 
 /// How long a rollout waits for one database. It then leaves the upgrade to that database's
 /// requests, so that nobody can hold it up.
 const ROLLOUT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// One shard's checks. If one fails, the command's run is discarded, and [`Gate::take_deferral`]
-/// says why.
+/// One shard's checks. If one fails, it defers the command, and returns the error that ends its
+/// run.
 pub(crate) struct Gate {
     shard_id: u32,
     large_changes: Arc<LargeChanges>,
-    /// The first thing that the running command has lacked.
-    need: Option<Need>,
-}
-
-enum Need {
-    Lock {
-        database: DatabaseId,
-        limit: WaitLimit,
-    },
-    Upgrade(Upgrade),
-    PrivateCopy,
+    pub(crate) yielding: Yielding,
 }
 
 impl Gate {
-    pub(crate) fn new(shard_id: u32, large_changes: &Arc<LargeChanges>) -> Gate {
+    pub(crate) fn new(
+        shard_id: u32,
+        large_changes: &Arc<LargeChanges>,
+        node: &NodeContext,
+    ) -> Gate {
         Gate {
             shard_id,
             large_changes: large_changes.clone(),
-            need: None,
+            yielding: Yielding::new(node),
         }
     }
 
@@ -62,16 +57,16 @@ impl Gate {
     /// Checks that the executor may write to a database. If a SQL transaction has locked it, defers
     /// the command until that ends, or until `limit`.
     pub(crate) fn check_write(
-        &mut self,
+        &self,
         id: &DatabaseId,
         limit: WaitLimit,
-        transaction: &mut Transaction<'_>,
+        transaction: &Transaction<'_>,
     ) -> Result<(), Failure> {
         let is_locked = transaction.scheduling().is_locked(&entry_key(id));
         // A database of another shard is checked there, by `check_lock`.
         if is_locked && self.is_in_shard(id, transaction)? {
-            let database = id.clone();
-            return Err(self.defer(Need::Lock { database, limit }, transaction));
+            let key = entry_key(id).into();
+            return Err(transaction.defer(Deferral::LocalLock { key, limit }));
         }
         Ok(())
     }
@@ -79,9 +74,9 @@ impl Gate {
     /// Checks the databases that another shard's transaction is about to lock and read. Defers its
     /// `Lock` if one of them must first be unlocked or upgraded.
     pub(crate) fn check_lock(
-        &mut self,
+        &self,
         lock: &Lock,
-        transaction: &mut Transaction<'_>,
+        transaction: &Transaction<'_>,
     ) -> Result<(), Failure> {
         for read in &lock.reads {
             // Only the read of its entry shows that the transaction uses a database.
@@ -106,7 +101,7 @@ impl Gate {
                     database: id,
                     is_rollout: false,
                 };
-                return Err(self.defer(Need::Upgrade(upgrade), transaction));
+                return Err(self.wait_for(upgrade, transaction));
             }
         }
         Ok(())
@@ -116,10 +111,10 @@ impl Gate {
     /// If the database is in another shard, which alone can store the upgrade, the command fails
     /// instead.
     pub(crate) fn require_upgrade(
-        &mut self,
+        &self,
         id: DatabaseId,
         is_rollout: bool,
-        transaction: &mut Transaction<'_>,
+        transaction: &Transaction<'_>,
     ) -> Failure {
         match self.is_in_shard(&id, transaction) {
             Ok(true) => {
@@ -127,7 +122,7 @@ impl Gate {
                     database: id,
                     is_rollout,
                 };
-                self.defer(Need::Upgrade(upgrade), transaction)
+                self.wait_for(upgrade, transaction)
             }
             Ok(false) => Failure::new(
                 Reason::DatabaseBusy,
@@ -139,36 +134,20 @@ impl Gate {
     }
 
     /// Moves the command to a private copy of its database. Returns the error that ends its run.
-    pub(crate) fn require_private_copy(&mut self, transaction: &mut Transaction<'_>) -> Failure {
-        self.defer(Need::PrivateCopy, transaction)
-    }
-
-    /// Returns why the command that has just run is deferred, if a check has failed.
-    #[inline]
-    pub(crate) fn take_deferral(
-        &mut self,
-        command: &Arc<Command>,
-        transaction: &Transaction<'_>,
-    ) -> Option<Deferral> {
-        let need = self.need.take()?;
+    pub(crate) fn require_private_copy(&self, transaction: &Transaction<'_>) -> Failure {
         let shard_id = self.shard_id;
         let large_changes = self.large_changes.clone();
+        let seed = transaction.seed();
+        transaction.defer(Deferral::Offload(Box::new(move |command| {
+            Box::pin(large_changes.execute(shard_id, command, seed))
+        })))
+    }
 
-        let deferral = match need {
-            Need::Lock { database, limit } => Deferral::LocalLock {
-                key: entry_key(&database).into(),
-                limit,
-            },
-            Need::Upgrade(upgrade) => {
-                let task = async move { large_changes.upgrade(shard_id, upgrade).await };
-                Deferral::Task(Box::pin(task))
-            }
-            Need::PrivateCopy => {
-                let task = large_changes.execute(shard_id, command.clone(), transaction.seed());
-                Deferral::Offload(Box::pin(task))
-            }
-        };
-        Some(deferral)
+    fn wait_for(&self, upgrade: Upgrade, transaction: &Transaction<'_>) -> Failure {
+        let shard_id = self.shard_id;
+        let large_changes = self.large_changes.clone();
+        let task = async move { large_changes.upgrade(shard_id, upgrade).await };
+        transaction.defer(Deferral::Task(Box::pin(task)))
     }
 
     /// Whether the database whose entry has this key needs an upgrade that is too large for the
@@ -199,15 +178,6 @@ impl Gate {
         let catalog = &self.large_changes.context.catalog;
         let slots = catalog.slots_of(self.shard_id, transaction.head())?;
         Ok(slots.covers(SlotRange::of_user(&id.user)))
-    }
-
-    /// Discards the command's run, and notes what it needs, unless an earlier check has done so.
-    /// Returns the error that ends the run.
-    fn defer(&mut self, need: Need, transaction: &mut Transaction<'_>) -> Failure {
-        if self.need.is_none() {
-            self.need = Some(need);
-        }
-        transaction.defer()
     }
 }
 

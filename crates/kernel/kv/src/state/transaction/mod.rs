@@ -4,7 +4,7 @@ mod indexes;
 mod time;
 mod values;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 
 use bytes::Bytes;
 use cirrus_platform::chance::{Seed, Source};
@@ -22,7 +22,7 @@ use crate::state::write_set::{TooLarge, WriteSet};
 use crate::tables::timer_keys::due_time;
 use crate::timers::Fullness;
 use crate::transactions::RemoteData;
-use crate::{ExpiryCheck, ShardHead, View, ViewError, Visit, effect};
+use crate::{Deferral, ExpiryCheck, ShardHead, View, ViewError, Visit, effect};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
@@ -50,7 +50,8 @@ pub struct Transaction<'v> {
     limits: Limits,
     writes: WriteSet,
     read_only: bool,
-    is_deferred: bool,
+    /// The first need that was passed to [`Self::defer`].
+    deferral: OnceCell<Box<Deferral>>,
     is_repeated: bool,
     /// An expiry after this time may not count yet: see [`Self::set_durable_clock`].
     durable_clock_ms: u64,
@@ -98,7 +99,7 @@ impl<'v> Transaction<'v> {
             limits: *limits,
             writes: WriteSet::default(),
             read_only: false,
-            is_deferred: false,
+            deferral: OnceCell::new(),
             is_repeated: false,
             durable_clock_ms: u64::MAX,
             seed: None,
@@ -127,26 +128,41 @@ impl<'v> Transaction<'v> {
     /// traces.
     #[inline]
     pub fn is_discarded(&self) -> bool {
-        self.is_deferred
+        self.deferral.get().is_some()
             || self.isolation.is_some_and(IsolatedView::is_discarded)
-            || self.scheduling.repeats_run()
+            || self.scheduling.has_stopped_read()
     }
 
-    /// Discards this run, since the command must wait, and returns the error that unwinds it. The
-    /// evaluator must tell the executor what to wait for.
-    pub fn defer(&mut self) -> Failure {
-        self.is_deferred = true;
+    /// Discards this run, since the command needs something first, and returns the error that
+    /// unwinds it. Only a run's first need counts.
+    #[cold]
+    pub fn defer(&self, deferral: Deferral) -> Failure {
+        self.deferral.get_or_init(|| Box::new(deferral));
         Failure::deferred()
     }
 
-    /// If other tasks wait for this thread, discards the run, and has it repeated on the shard's
-    /// own. Fails with [`Failure::deferred`] in that case.
+    /// Removes that need, for the executor.
+    #[inline]
+    pub fn take_deferral(&mut self) -> Option<Box<Deferral>> {
+        self.deferral.take()
+    }
+
+    /// If other tasks wait for this thread, [defers](Self::defer) the command to its shard's own.
     pub fn require_own_thread(&self) -> Result<(), Failure> {
         if self.scheduling.is_thread_shared() {
-            self.scheduling.request_own_thread();
-            return Err(Failure::deferred());
+            return Err(self.defer(Deferral::OwnThread));
         }
         Ok(())
+    }
+
+    /// Whether the command must move there, because it has asked to, or because of a read.
+    #[inline]
+    pub fn needs_own_thread(&self) -> bool {
+        let has_asked = matches!(
+            self.deferral.get().map(Box::as_ref),
+            Some(Deferral::OwnThread)
+        );
+        has_asked || self.scheduling.needs_own_thread()
     }
 
     /// Notes that the request has run before, and that this run only continues it.

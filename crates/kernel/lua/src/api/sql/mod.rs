@@ -166,7 +166,7 @@ fn run_statements(
         // again.
         Err(failure) if failure.reason == Reason::SqlKilled => Err(out_of_time()),
         // What the run waits for is known, so this ends the script.
-        Err(failure) if failure.reason == Reason::Deferred => Err(failure.into()),
+        Err(failure) if failure.is_deferred() => Err(failure.into()),
         Err(failure) if transaction.scheduling().needs_prefetch() => Err(failure.into()),
         // This run will be repeated, and the database may only seem to lack its tables. Given empty
         // results, the run goes on, and finds the other databases that it needs, too.

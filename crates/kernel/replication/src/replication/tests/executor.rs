@@ -162,8 +162,7 @@ async fn a_command_that_fails_leaves_nothing_and_its_neighbours_take_effect() {
 
     let [first, before, refused, discarded, after] = submitted.map(|submitted| submitted.outcome());
     assert_eq!(refused.await.unwrap_err().reason, Reason::ProcedureFailed);
-    let failure = discarded.await.unwrap_err();
-    assert!(failure.message.contains("without a cause"), "{failure}");
+    assert_eq!(discarded.await.unwrap_err().reason, Reason::ChangeRefused);
     for succeeded in [first, before, after] {
         succeeded.await.unwrap();
     }

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::{Transaction, View as _};
+use cirrus_kv::{Deferral, Transaction, View as _};
 use cirrus_platform::{DiskUsage, FaultyDisk, Machine, SystemClock};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::node_server::NodeServer;
@@ -35,8 +35,10 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{IncrementRequest, PutRequest};
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::StorageConfig;
+use gateway::Gateway;
 use parking_lot::{Condvar, Mutex};
 use prost::Message as _;
+use service::NodeService;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
@@ -46,12 +48,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 use crate::node::Node;
 use crate::shard::Shard;
-use crate::shard::evaluator::{Attempt, Deferral, Evaluated, Evaluator, Outcome, ThreadKind};
+use crate::shard::evaluator::{Attempt, Evaluated, Evaluator, Outcome, ThreadKind};
 use crate::shard::mailbox::Executed;
 use crate::timing::Timing;
 use crate::transport::wire::MESSAGE_BYTES_MAX;
-use gateway::Gateway;
-use service::NodeService;
 
 /// Time limit for waiting. It is long enough for a machine under load; only a failing test ever
 /// waits this long.
@@ -200,7 +200,7 @@ impl Evaluator for TestEvaluator {
             && thread == ThreadKind::Shared
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
-            return Err(Deferral::OwnThread.into());
+            transaction.require_own_thread()?;
         }
         self.evaluations.begin();
         if let Some(Kind::Put(request)) = &command.kind
@@ -214,14 +214,15 @@ impl Evaluator for TestEvaluator {
             && request.key == REFUSED
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
-            return Err(Failure::new(Reason::ProcedureFailed, "as asked").into());
+            return Err(Failure::new(Reason::ProcedureFailed, "as asked"));
         }
         if let Some(Kind::Put(request)) = &command.kind
             && request.key == DISCARDED
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
-            let stopped = crate::Stopped::from(transaction.defer());
-            assert!(matches!(stopped, crate::Stopped::Deferred(_)));
+            // Like a script that catches the error, this goes on.
+            let failure = Failure::new(Reason::ChangeRefused, "the task has failed");
+            transaction.defer(Deferral::Task(Box::pin(async { Err(failure) })));
         }
         if let Some(Kind::RequireCatalog(request)) = &command.kind {
             transaction.require_catalog(request.catalog_index);

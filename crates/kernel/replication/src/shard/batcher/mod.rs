@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use cirrus_kv::sessions::{OpenSessions, Remembered, SmallReplies};
 use cirrus_kv::users::tag_index;
-use cirrus_kv::{Scheduling, ShardHead, ViewError, effect, record_of, split};
+use cirrus_kv::{Deferral, Scheduling, ShardHead, ViewError, effect, record_of, split};
 use cirrus_platform::threads;
 use cirrus_proto::cipher::Sealer;
 use cirrus_proto::internal::v1 as pb;
@@ -49,7 +49,7 @@ use self::run::run_command;
 use crate::health::clock::ShardClock;
 use crate::shard::batch_time::BatchTime;
 use crate::shard::command_view::{CommandView, Obstacle};
-use crate::shard::evaluator::{Deferral, Evaluated, Evaluator, Stopped, ThreadKind};
+use crate::shard::evaluator::{Evaluated, Evaluator, ThreadKind};
 use crate::shard::mailbox::{CommandResult, Envelope};
 use crate::shard::prefetches;
 use crate::shard::scheduler::{LocalLocks, Scheduler, TIME_SLICE};
@@ -136,11 +136,30 @@ struct Change {
     head: ShardHead,
 }
 
-/// What one evaluation learns from the scheduler, and asks of it.
+/// Why a command is not done.
+enum Stopped {
+    /// Its client gets this error.
+    Failed(Failure),
+    /// It cannot run now, or not here. The shard's scheduler takes it.
+    Deferred(Box<Deferral>),
+}
+
+impl From<Failure> for Stopped {
+    fn from(failure: Failure) -> Self {
+        Stopped::Failed(failure)
+    }
+}
+
+impl From<Deferral> for Stopped {
+    fn from(deferral: Deferral) -> Self {
+        Stopped::Deferred(Box::new(deferral))
+    }
+}
+
+/// What one evaluation learns from the scheduler.
 struct CommandScheduling<'a> {
     thread: ThreadKind,
     applied: CommandView<'a>,
-    has_requested_thread: Cell<bool>,
     local_locks: &'a LocalLocks,
     clock: &'a ShardClock,
 }
@@ -150,13 +169,8 @@ impl Scheduling for CommandScheduling<'_> {
         self.thread == ThreadKind::Shared
     }
 
-    fn request_own_thread(&self) {
-        self.has_requested_thread.set(true);
-    }
-
     fn needs_own_thread(&self) -> bool {
-        self.has_requested_thread.get()
-            || matches!(self.applied.obstacle(), Some(Obstacle::SharedThread))
+        matches!(self.applied.obstacle(), Some(Obstacle::SharedThread))
     }
 
     fn needs_prefetch(&self) -> bool {
@@ -421,37 +435,28 @@ impl Batcher {
         let scheduling = CommandScheduling {
             thread,
             applied: CommandView::new(&self.state, thread, discardable_time, &self.simulated_wait),
-            has_requested_thread: Cell::new(false),
             local_locks: scheduler.local_locks(),
             clock: &self.clock,
         };
         let view = leading.overlay.over(&scheduling.applied);
         let outcome = run_command(evaluator, envelope, &view, leading.head, &scheduling, batch);
 
-        // A read may have failed only because it needed the disk, or a newer key ring. The
-        // command's outcome is then meaningless, so it is discarded, and the command is evaluated
-        // again.
-        if let Some(Obstacle::Miss(miss)) = scheduling.applied.obstacle() {
-            if outcome.as_ref().is_err_and(Stopped::is_killed) {
-                return outcome;
+        if matches!(&outcome, Err(Stopped::Failed(failure)) if failure.is_kill()) {
+            return outcome;
+        }
+
+        // A read may have failed only because it needed the disk, or a newer key ring. Whatever
+        // the run has made of that is meaningless.
+        let deferral = match scheduling.applied.obstacle() {
+            Some(Obstacle::Miss(miss)) => {
+                let took = scheduling.applied.run_time();
+                prefetches::deferral(miss, took, envelope, evaluator, scheduler, &self.state)
             }
-            let took = scheduling.applied.run_time();
-            let deferral =
-                prefetches::deferral(miss, took, envelope, evaluator, scheduler, &self.state);
-            return Err(deferral.into());
-        }
-        if scheduling.needs_own_thread() {
-            assert_eq!(
-                thread,
-                ThreadKind::Shared,
-                "a command has asked for the thread that it has"
-            );
-            return Err(Deferral::OwnThread.into());
-        }
-        if leading.has_old_keys(&self.state) {
-            return Err(Deferral::KeyRing.into());
-        }
-        outcome
+            Some(Obstacle::SharedThread) => Deferral::OwnThread,
+            None if leading.has_old_keys(&self.state) => Deferral::KeyRing,
+            None => return outcome,
+        };
+        Err(deferral.into())
     }
 
     /// Adds a command's effects to the batch and the overlay. If this fails, it has changed

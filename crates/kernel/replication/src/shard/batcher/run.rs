@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use cirrus_kv::transactions::{Blocked, Footprint, Interruption, Isolation, locks};
-use cirrus_kv::{ShardHead, Transaction, View, describe};
+use cirrus_kv::{Deferral, ShardHead, Transaction, View, describe};
 use cirrus_platform::threads;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::v1::SlotRange;
 
-use super::{Batch, Change, CommandScheduling, YIELDS_MAX};
-use crate::shard::evaluator::{Attempt, Deferral, Evaluator, Stopped};
+use super::{Batch, Change, CommandScheduling, Stopped, YIELDS_MAX};
+use crate::shard::evaluator::{Attempt, Evaluator};
 use crate::shard::mailbox::Envelope;
 
 /// Evaluates one command in its own transaction, and returns its effects without applying them.
@@ -77,29 +78,24 @@ pub(super) fn run_command(
     let cpu_before = envelope.run.as_ref().map(|_| threads::cpu_time());
     let outcome = evaluator.evaluate(command, &mut transaction, attempt);
 
-    // A command that has met a lock or missed another shard's data runs again later, whatever its
-    // outcome. But one that an operator has killed must not run again.
-    let was_killed = outcome.as_ref().is_err_and(Stopped::is_killed);
-    if !was_killed
-        && let Some(shard_slots) = shard_slots
-        && let Some(isolation) = &isolation
-        && let Some(interruption) = isolation.take_interruption()
-    {
+    // A discarded run is repeated, whatever its outcome, unless an operator has killed it.
+    if transaction.is_discarded() && !outcome.as_ref().is_err_and(Failure::is_kill) {
         let cpu = match cpu_before {
             Some(before) => threads::cpu_time().saturating_sub(before),
             None => Duration::ZERO,
         };
-        return Err(stopped_by(interruption, shard_slots, cpu));
+        let isolation = isolation.as_ref().zip(shard_slots);
+        return Err(need_of(&mut transaction, isolation, cpu).into());
     }
 
     // This comes before the outcome is checked, since a failure may rest on an expiry as well.
     batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
 
+    assert!(
+        !outcome.as_ref().is_err_and(Failure::is_deferred),
+        "only a discarded run is unwound"
+    );
     let evaluated = outcome?;
-    // A script may have caught the error that was to end its run.
-    if transaction.is_discarded() {
-        return Err(Deferral::Noted.into());
-    }
     if let Some(isolation) = &isolation
         && isolation.would_be_cut_by_split()
     {
@@ -137,18 +133,43 @@ fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> R
     Err(Deferral::UserLocks(blocked).into())
 }
 
-/// Decides how to continue with a command that was interrupted: it waits for locks, or is passed
-/// to the coordinator to get other shards' data. `cpu` is the processor time of the discarded
-/// evaluation.
-fn stopped_by(interruption: Interruption, shard_slots: SlotRange, cpu: Duration) -> Stopped {
-    match interruption {
-        Interruption::Blocked(blocked) => Deferral::UserLocks(blocked).into(),
-        Interruption::Incomplete(mut needs) => {
-            needs.cpu = cpu;
-            let home_slot = shard_slots.first;
-            Deferral::OtherShards { needs, home_slot }.into()
-        }
+/// Returns what the command of a discarded run needs. `isolation` has the shard's slots, and `cpu`
+/// is the run's processor time.
+#[cold]
+fn need_of(
+    transaction: &mut Transaction<'_>,
+    isolation: Option<(&Isolation<'_>, SlotRange)>,
+    cpu: Duration,
+) -> Deferral {
+    // A run that had to leave its thread has not found all the data that it misses.
+    if transaction.needs_own_thread() {
+        return Deferral::OwnThread;
     }
+
+    // What the command itself has asked for may rest on data that is locked or missing.
+    if let Some((isolation, shard_slots)) = isolation
+        && let Some(interruption) = isolation.take_interruption()
+    {
+        return match interruption {
+            Interruption::Blocked(blocked) => Deferral::UserLocks(blocked),
+            Interruption::Incomplete(mut needs) => {
+                needs.cpu = cpu;
+                let home_slot = shard_slots.first;
+                Deferral::OtherShards { needs, home_slot }
+            }
+        };
+    }
+
+    if let Some(asked) = transaction.take_deferral() {
+        return *asked;
+    }
+
+    // The shard's own thread can wait for the disk, unless the batcher prefers a prefetch.
+    assert!(
+        transaction.scheduling().needs_prefetch(),
+        "a run is only discarded for a cause"
+    );
+    Deferral::OwnThread
 }
 
 /// Whether a command may meet a lock, or need another shard.

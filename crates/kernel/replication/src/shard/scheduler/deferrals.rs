@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::transactions::{Needs, RemoteData};
+use cirrus_kv::{Deferral, Preparation, StartOffload, Work};
 use cirrus_proto::internal::v1::{Command, Locked, Reply, reply};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
-use futures::future::BoxFuture;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::oneshot;
 
@@ -16,7 +16,6 @@ use super::locking::holds_user_locks;
 use super::waiters::{TaskState, Wait};
 use super::{Arrival, Event, Place, Prepared, Scheduler};
 use crate::errors::replica_stopped;
-use crate::shard::evaluator::{Deferral, Preparation};
 use crate::shard::mailbox::{Envelope, Executed, PlaceGuard};
 use crate::shard::transactions::{Handover, RunOutcome};
 
@@ -68,11 +67,7 @@ impl Scheduler {
                 self.hand_over(envelope, needs, home_slot)
             }
             Deferral::NewTransaction => self.return_to_coordinator(envelope, RunOutcome::Closed),
-            Deferral::Offload(work) => self.offload(envelope, work),
-            Deferral::Noted => {
-                let problem = "the request was deferred without a cause, and nothing was written";
-                self.fail(envelope, Failure::bug(problem));
-            }
+            Deferral::Offload(start) => self.offload(envelope, start),
         }
     }
 
@@ -90,7 +85,7 @@ impl Scheduler {
 
     /// Parks a command until its data is in memory. It keeps its room in the mailbox, so that a
     /// disk which cannot keep up slows the clients down.
-    fn begin_prefetch(&mut self, mut envelope: Box<Envelope>, prefetch: BoxFuture<'static, usize>) {
+    fn begin_prefetch(&mut self, mut envelope: Box<Envelope>, prefetch: Work<usize>) {
         self.prefetches_total.increment(1);
         let place = self.waiters.enlist(&mut envelope);
         let (mut to_waiter, at_waiter) = oneshot::channel();
@@ -206,11 +201,7 @@ impl Scheduler {
         }
     }
 
-    fn begin_task(
-        &mut self,
-        mut envelope: Box<Envelope>,
-        task: BoxFuture<'static, Result<(), Failure>>,
-    ) {
+    fn begin_task(&mut self, mut envelope: Box<Envelope>, task: Work<Result<(), Failure>>) {
         let place = self.waiters.enlist(&mut envelope);
         self.waiters.get_mut(place).task = Some(TaskState::Running);
         // The task may need the locks that the command has reserved.
@@ -238,7 +229,7 @@ impl Scheduler {
     }
 
     /// Takes a task that the executor must spawn.
-    pub(crate) fn take_task(&mut self) -> Option<BoxFuture<'static, ()>> {
+    pub(crate) fn take_task(&mut self) -> Option<Work<()>> {
         self.tasks.pop()
     }
 
@@ -323,11 +314,7 @@ impl Scheduler {
     }
 
     /// Has a task do a command's work instead of the executor, and answer its client.
-    fn offload(
-        &mut self,
-        envelope: Box<Envelope>,
-        work: BoxFuture<'static, Result<Reply, Failure>>,
-    ) {
+    fn offload(&mut self, envelope: Box<Envelope>, start: StartOffload) {
         let Some(mut envelope) = self.leave_mailbox(envelope) else {
             return;
         };
@@ -337,7 +324,7 @@ impl Scheduler {
 
         self.tasks.push(Box::pin(async move {
             // As a task of its own, the work goes on after the wait for it has timed out.
-            let running = tokio::spawn(work);
+            let running = tokio::spawn(start(envelope.command.clone()));
             let answers_at = envelope.deadline - ANSWER_MARGIN;
             let result = match tokio::time::timeout_at(answers_at, running).await {
                 Ok(Ok(result)) => result.map(|reply| Executed {

@@ -6,14 +6,13 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use cirrus_diagnosis::KilledAttempt;
+use cirrus_kv::Preparation;
 use cirrus_kv::transactions::Needs;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Age, NodeLockWait};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-
-use crate::shard::evaluator::Preparation;
 
 /// Something that has happened outside the executor, and may let waiters go on.
 pub(crate) enum Event {

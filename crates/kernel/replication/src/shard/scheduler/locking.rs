@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_kv::WaitLimit;
 use cirrus_kv::transactions::{Blocked, Footprint};
 use cirrus_proto::internal::v1::Age;
 use cirrus_proto::internal::v1::command::Kind;
@@ -28,7 +29,6 @@ use tokio::time::Instant;
 use super::local_locks::Holder;
 use super::waiters::{LockTimeout, Reservation, Wait};
 use super::{Place, Scheduler};
-use crate::shard::evaluator::WaitLimit;
 use crate::shard::mailbox::Envelope;
 use crate::shard::transactions::RunOutcome;
 

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use cirrus_kv::transactions::{Blocked, Footprint, Needs};
-use cirrus_kv::{MemoryView, ShardHead, Transaction};
+use cirrus_kv::{Deferral, MemoryView, Preparation, ShardHead, Transaction, WaitLimit};
 use cirrus_platform::SystemClock;
 use cirrus_proto::internal::v1::{Age, Lock, Unlock};
 use cirrus_proto::limits::Limits;
@@ -15,7 +15,6 @@ use super::*;
 use crate::health::clock::{NodeClock, ShardClock};
 use crate::shard::Submitted;
 use crate::shard::evaluation::run_preparation;
-use crate::shard::evaluator::{Deferral, Preparation, WaitLimit};
 use crate::shard::mailbox::{Inbox, PipelineId};
 
 const CAPACITY: usize = 256;
@@ -35,7 +34,7 @@ struct Harness {
 struct NoWork;
 
 impl Preparation for NoWork {
-    fn run(&mut self, _: &mut Transaction<'_>) -> Result<(), Failure> {
+    fn run(&mut self, _: &Command, _: &mut Transaction<'_>) -> Result<(), Failure> {
         Ok(())
     }
     fn deliver(self: Box<Self>) {}
@@ -44,7 +43,7 @@ impl Preparation for NoWork {
 struct KilledWork;
 
 impl Preparation for KilledWork {
-    fn run(&mut self, _: &mut Transaction<'_>) -> Result<(), Failure> {
+    fn run(&mut self, _: &Command, _: &mut Transaction<'_>) -> Result<(), Failure> {
         Err(Failure::new(Reason::SqlKilled, "killed"))
     }
     fn deliver(self: Box<Self>) {}
