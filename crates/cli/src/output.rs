@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use bytes::Bytes;
 pub(crate) use cirrus_client::json::insert_bytes;
 use cirrus_client::v1::SqlDatabase;
-pub(crate) use cirrus_proto::{time, time_with_ms};
+pub(crate) use cirrus_proto::{size, time, time_with_ms};
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::Value;
 
@@ -177,14 +177,6 @@ fn shortened(text: String, byte_count: usize) -> String {
     match text.char_indices().nth(CELL_CHARACTERS) {
         None => text,
         Some((end, _)) => format!("{}… ({byte_count} bytes)", &text[..end]),
-    }
-}
-
-/// Formats a size as "1.2 MB" or "3.4 GB".
-pub(crate) fn size(bytes: u64) -> String {
-    match bytes as f64 {
-        bytes if bytes < 1e9 => format!("{:.1} MB", bytes / 1e6),
-        bytes => format!("{:.1} GB", bytes / 1e9),
     }
 }
 

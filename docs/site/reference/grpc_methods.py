@@ -16,7 +16,7 @@ FOR_APPLICATIONS = {
 # What operators, deployments and tools call.
 FOR_ADMINISTRATION = {
     "Cluster": """
-        Status GetMetrics Top KillActivity Verify InitCluster AddNode DrainNode RemoveNode SplitShards GetPlan PauseMoves ListEvents
+        Status GetMetrics Top KillActivity Verify InitCluster AddNode DrainNode RemoveNode SplitShards GetPlan PauseMoves ListEvents ListJobs
         GetSettings ChangeSettings GetLogFilter SetLogFilter GetDiagnostics FinalizeUpgrade RestartNode StopNode Recover LiftQuarantine
     """,
     "Procedures": """

@@ -1,4 +1,4 @@
-//! Formats counts for human-readable messages.
+//! Formats counts and sizes for human-readable messages.
 
 use std::fmt::Display;
 
@@ -6,6 +6,14 @@ use std::fmt::Display;
 pub fn counted<N: Display + PartialEq + From<u8>>(count: N, noun: &str) -> String {
     let plural = if count == N::from(1) { "" } else { "s" };
     format!("{count} {noun}{plural}")
+}
+
+/// Formats a size as "1.2 MB" or "3.4 GB".
+pub fn size(bytes: u64) -> String {
+    match bytes as f64 {
+        bytes if bytes < 1e9 => format!("{:.1} MB", bytes / 1e6),
+        bytes => format!("{:.1} GB", bytes / 1e9),
+    }
 }
 
 #[cfg(test)]

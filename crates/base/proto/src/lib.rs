@@ -26,6 +26,7 @@ mod failure_status;
 pub mod feature_level;
 mod hex;
 pub mod history;
+mod jobs;
 pub mod json;
 mod key_count;
 pub mod latency_counts;
@@ -52,7 +53,7 @@ pub mod value;
 
 pub use caller::{OwnedPrincipal, Principal};
 pub use causes::{message_with_causes, with_causes};
-pub use counted::counted;
+pub use counted::{counted, size};
 pub use envelopes::{mismatched_reply, unexpected_reply};
 pub use failure::Failure;
 pub use hex::{from_hex, hex};

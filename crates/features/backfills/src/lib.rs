@@ -2,14 +2,25 @@
 //! and the catalog's leader runs them.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod listing;
 mod operations;
 mod runner;
 
 use std::sync::Arc;
 
+use cirrus_control_plane::jobs::Jobs;
 use cirrus_gateway::Gateway;
+use cirrus_platform::tasks::Tasks;
+use cirrus_routing::RequestPath;
 
-pub use self::runner::BackfillRunner;
+use self::runner::Backfills;
+
+/// Runs and lists the cluster's backfills.
+pub fn start(path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
+    let backfills = Arc::new(Backfills { path: path.clone() });
+    jobs.run(&backfills, tasks);
+    jobs.show(&backfills);
+}
 
 /// Registers the methods that start, list and change backfills.
 pub fn register(gateway: &mut Gateway) {

@@ -1,14 +1,12 @@
-//! The task with which the catalog's leader calls the procedures of backfills, a page of users at a
-//! time. Each of its commands can safely be repeated, by any node.
-
-use std::sync::Arc;
+//! The step of a backfill: the calls for a page of users. Each of its commands can safely be
+//! repeated, by any node.
 
 use bytes::Bytes;
 use cirrus_catalog::Committed;
 use cirrus_catalog::backfills::{self, BackfillRecord};
-use cirrus_control_plane::paced_jobs::{Job, REQUEST_TIMEOUT, Rounds, next_round};
+use cirrus_control_plane::jobs::{JobWorker, NextStep, Pace, REQUEST_TIMEOUT};
 use cirrus_kv::{View, users};
-use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_platform::tasks::Cadence;
 use cirrus_proto::internal::v1::{
     AdvanceBackfill, BackfillEffect, BackfillOutcome, Command, RunBackfill, ShardUsers,
     StoredBackfillEnd, SweepBackfillMarks, SweepOutcome, query, reply,
@@ -16,17 +14,19 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{BackfillFailure, BackfillState, ListUsersResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
-use cirrus_routing::{RequestPath, Router};
+use cirrus_routing::RequestPath;
 use futures::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
 /// The limit of a list of users.
 const PAGE_USERS_MAX: u32 = 1000;
+/// Maximum number of calls that one backfill makes at once.
+const CALLS_AT_ONCE_MAX: u32 = 100;
 const MAY_FORWARD: bool = true;
 
 /// A backfill that is running, or that has ended and left marks.
 #[derive(PartialEq)]
-struct BusyBackfill {
+pub(crate) struct BusyBackfill {
     record: BackfillRecord,
     /// Whether an older backfill still needs its marks, or has yet to delete them itself.
     has_unfinished_elder: bool,
@@ -46,23 +46,21 @@ impl BusyBackfill {
     }
 }
 
-/// What a shard checks before it makes a call.
-#[derive(PartialEq)]
-struct BackfillVersion {
-    backfill_id: u64,
-    attempt: u32,
-    state: BackfillState,
+/// A node's part in the cluster's backfills.
+pub(crate) struct Backfills {
+    pub(crate) path: RequestPath,
 }
 
-impl Job for BusyBackfill {
-    type Version = BackfillVersion;
+impl JobWorker for Backfills {
+    type Job = BusyBackfill;
 
-    const AT_ONCE_MAX: u32 = 100;
+    const NAME: &str = "running backfills";
+    const CADENCE: Cadence = Cadence::every_ms(500);
 
-    fn read_all(view: &dyn View) -> Result<Vec<Self>, Failure> {
+    fn read(catalog: &dyn View) -> Result<Vec<BusyBackfill>, Failure> {
         let mut busy = Vec::new();
         let mut has_unfinished_elder = false;
-        for record in backfills::all(&Committed(view))? {
+        for record in backfills::all(&Committed(catalog))? {
             let is_running = record.backfill.state() == BackfillState::Running;
             let has_ended = record.backfill.has_ended();
             let has_marks = record.stored.has_marks;
@@ -77,33 +75,18 @@ impl Job for BusyBackfill {
         Ok(busy)
     }
 
-    fn version(&self) -> BackfillVersion {
-        BackfillVersion {
-            backfill_id: self.record.backfill.id,
-            attempt: self.record.stored.attempt,
-            state: self.record.backfill.state(),
-        }
-    }
-}
-
-/// The task that runs backfills.
-pub struct BackfillRunner {
-    router: Arc<Router>,
-    rounds: Rounds<BusyBackfill>,
-}
-
-impl BackfillRunner {
-    /// Creates the task. It does nothing until it is started.
-    pub fn new(path: &RequestPath) -> Self {
-        BackfillRunner {
-            router: path.router.clone(),
-            rounds: Rounds::new(path),
-        }
+    /// A shard checks these before it makes a call.
+    fn version(job: &BusyBackfill) -> Option<String> {
+        let BackfillRecord { backfill, stored } = &job.record;
+        Some(format!(
+            "{} {} {}",
+            backfill.id, stored.attempt, backfill.state
+        ))
     }
 
     /// Does about a second of a backfill's work, and stores the progress in the catalog, even if
     /// the work was interrupted.
-    async fn run_page(&self, job: &BusyBackfill) -> Result<(), Failure> {
+    async fn step(&self, job: &BusyBackfill) -> Result<NextStep, Failure> {
         let mut progress = job.no_progress();
         let mut outcome = Ok(());
         if job.record.backfill.has_ended() {
@@ -118,23 +101,22 @@ impl BackfillRunner {
         }
 
         self.store_progress(job, progress).await?;
-        outcome
+        outcome.map(|()| NextStep::AtOnce)
     }
 
-    /// Shows in each running backfill why no round can begin.
-    async fn store_waiting_reason(&self, reason: Reason) -> Result<(), Failure> {
-        for job in self.rounds.read_jobs().await? {
-            if !job.record.backfill.has_ended() {
-                let progress = AdvanceBackfill {
-                    waiting_reason: reason.as_str().to_owned(),
-                    ..job.no_progress()
-                };
-                self.store_progress(&job, progress).await?;
-            }
+    async fn note_waiting(&self, job: &BusyBackfill, cause: &Failure) -> Result<(), Failure> {
+        if job.record.backfill.has_ended() {
+            return Ok(());
         }
-        Ok(())
+        let progress = AdvanceBackfill {
+            waiting_reason: cause.reason.as_str().to_owned(),
+            ..job.no_progress()
+        };
+        self.store_progress(job, progress).await
     }
+}
 
+impl Backfills {
     async fn store_progress(
         &self,
         job: &BusyBackfill,
@@ -142,7 +124,8 @@ impl BackfillRunner {
     ) -> Result<(), Failure> {
         if progress != job.no_progress() {
             let deadline = Instant::now() + REQUEST_TIMEOUT;
-            self.router
+            self.path
+                .router
                 .change_catalog(progress.into(), deadline)
                 .await?;
         }
@@ -163,8 +146,8 @@ impl BackfillRunner {
             .list_users(&job.record, rate.min(PAGE_USERS_MAX))
             .await?;
 
-        let mut pace = self.rounds.pace(job, rate);
-        for batch in page.users.chunks(pace.batch_size()) {
+        let mut pace = Pace::<Self>::new(&self.path, job, rate);
+        for batch in page.users.chunks(pace.batch_size(CALLS_AT_ONCE_MAX)) {
             progress.cursor = batch[0].clone();
             let failed = backfill.failed + progress.failures.len() as u64;
             if failed > u64::from(options.failures_max()) || !pace.begin_batch().await? {
@@ -247,9 +230,10 @@ impl BackfillRunner {
     }
 
     async fn send(&self, run: RunBackfill) -> Result<BackfillOutcome, Failure> {
-        let shard_id = self.router.shard_of(&run.user)?;
+        let shard_id = self.path.router.shard_of(&run.user)?;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let routed = self
+            .path
             .router
             .command(shard_id, Command::own(run.into()), deadline, MAY_FORWARD)
             .await?;
@@ -268,7 +252,7 @@ impl BackfillRunner {
     ) -> Result<ListUsersResponse, Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
-            let map = self.router.shard_map()?;
+            let map = self.path.router.shard_map()?;
             let mut queries = Vec::new();
             for (shard_id, slots) in map.shards() {
                 let kind = query::Kind::ListUsers(ShardUsers {
@@ -277,13 +261,13 @@ impl BackfillRunner {
                     slots: Some(slots),
                     with_untagged_keys: !record.predates_level_5(),
                 });
-                queries.push(self.router.ask_shard(shard_id, kind, deadline));
+                queries.push(self.path.router.ask_shard(shard_id, kind, deadline));
             }
 
             let answers = match try_join_all(queries).await {
                 Ok(answers) => answers,
                 // A shard was split in the meantime.
-                Err(failure) if self.router.has_newer_map(&map, &failure) => continue,
+                Err(failure) if self.path.router.has_newer_map(&map, &failure) => continue,
                 Err(failure) => return Err(failure),
             };
             let mut merged = ListUsersResponse::default();
@@ -297,9 +281,9 @@ impl BackfillRunner {
 
     /// Deletes some marks of an ended backfill in each shard. Returns whether none are left.
     async fn sweep_marks(&self, job: &BusyBackfill) -> Result<bool, Failure> {
-        let map = self.router.shard_map()?;
+        let map = self.path.router.shard_map()?;
         match self.sweep_shards(job, &map).await {
-            Err(failure) if self.router.has_newer_map(&map, &failure) => Ok(false),
+            Err(failure) if self.path.router.has_newer_map(&map, &failure) => Ok(false),
             outcome => outcome,
         }
     }
@@ -329,7 +313,8 @@ impl BackfillRunner {
             };
             let command = Command::own(sweep.into());
             sweeps.push(
-                self.router
+                self.path
+                    .router
                     .command(shard_id, command, deadline, MAY_FORWARD),
             );
         }
@@ -356,21 +341,5 @@ fn unusable_name() -> BackfillOutcome {
                   procedure call; this user was skipped"
             .to_owned(),
         ..BackfillOutcome::default()
-    }
-}
-
-impl Task for BackfillRunner {
-    const NAME: &str = "running backfills";
-    const CADENCE: Cadence = Cadence::every_ms(500);
-
-    async fn run(&mut self) -> Result<Next, Failure> {
-        let jobs = match self.rounds.begin().await {
-            Ok(jobs) => jobs,
-            Err(failure) => {
-                self.store_waiting_reason(failure.reason).await?;
-                return Err(failure);
-            }
-        };
-        next_round(join_all(jobs.iter().map(|job| self.run_page(job))).await)
     }
 }

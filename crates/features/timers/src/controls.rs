@@ -7,12 +7,10 @@
 //! returns much later could otherwise store new timers before it learns that it must spare them. So
 //! a drop that misses a shard at its beginning is cancelled, and has changed nothing.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::timers::{self, cancelled};
-use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::control_timers::Change;
 use cirrus_proto::internal::v1::{ControlTimers, ErasedUsers, StoredTimerJob, TimersControlled};
 use cirrus_proto::v1::{
@@ -27,17 +25,11 @@ use crate::service::Timers;
 
 /// A request waits at most this long for its own node to learn of its change.
 const OWN_CATALOG_WAIT: Duration = Duration::from_millis(250);
-/// A job that has made no step for this long is taken over by the catalog's leader.
-const STALLED_MS: u64 = 2000;
 /// A drop waits at most this long for its shards to learn of it, which is enough for a failover.
 const PROPAGATION_WAIT: Duration = Duration::from_secs(10);
-/// A drop that its shards have not confirmed for this long has lost its request.
-const ABANDONED_MS: u64 = 12_000;
-/// The time that the catalog's leader has for one turn at a job.
-const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The outcome of a change of the catalog.
-struct Controlled {
+pub(crate) struct Controlled {
     has_changed: bool,
     /// The change's job as the catalog has it now; empty if the change is about no job.
     job: StoredTimerJob,
@@ -207,7 +199,7 @@ impl Timers {
 
     /// Makes steps of a job until it is done or a quarter of the time has passed. The rest of the
     /// time is for the step that is running then.
-    async fn take_turn(
+    pub(crate) async fn take_turn(
         &self,
         mut job: StoredTimerJob,
         deadline: Instant,
@@ -220,7 +212,7 @@ impl Timers {
 
         let action = job.request.clone().unwrap_or_default().action();
         loop {
-            job = self.step(job, action, deadline).await?;
+            job = self.take_step(job, action, deadline).await?;
             if job.is_done || Instant::now() >= turn_ends {
                 return Ok(job);
             }
@@ -228,7 +220,7 @@ impl Timers {
     }
 
     /// Counts and changes one page of a job. Returns the job for the next step.
-    async fn step(
+    async fn take_step(
         &self,
         job: StoredTimerJob,
         action: TimerAction,
@@ -259,7 +251,11 @@ impl Timers {
     }
 
     /// Commits a change of the catalog's pauses or jobs.
-    async fn control(&self, change: Change, deadline: Instant) -> Result<Controlled, Failure> {
+    pub(crate) async fn control(
+        &self,
+        change: Change,
+        deadline: Instant,
+    ) -> Result<Controlled, Failure> {
         let command = ControlTimers {
             change: Some(change),
         };
@@ -290,63 +286,7 @@ impl Timers {
 }
 
 /// Whether a job is a drop that its shards have not confirmed yet.
-fn awaits_propagation(job: &StoredTimerJob) -> bool {
+pub(crate) fn awaits_propagation(job: &StoredTimerJob) -> bool {
     let is_drop = timers::drop_token(job) != timers::NO_DROP;
     is_drop && !job.is_propagated && !job.is_done
-}
-
-/// The task with which the catalog's leader finishes stalled jobs, cancels the drops that have lost
-/// their request before they began, and deletes the pauses and jobs that have expired.
-pub(crate) struct TimerUpkeep {
-    timers: Arc<Timers>,
-}
-
-impl TimerUpkeep {
-    /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(timers: &Arc<Timers>) -> Self {
-        TimerUpkeep {
-            timers: timers.clone(),
-        }
-    }
-}
-
-impl Task for TimerUpkeep {
-    const NAME: &str = "finishing retries and drops of timers";
-    const CADENCE: Cadence = Cadence::every_ms(1000);
-
-    async fn run(&mut self) -> Result<Next, Failure> {
-        let cluster = &self.timers.path.cluster;
-        if !cluster.leads_catalog() {
-            return Ok(Next::Period);
-        }
-        cluster.check_not_restoring(None)?;
-
-        let controls = cluster.timer_controls()?;
-        let now_ms = cluster.now_ms();
-        let deadline = Instant::now() + TURN_TIMEOUT;
-
-        if controls.has_expired(now_ms) {
-            let removal = Change::RemoveExpired(true);
-            self.timers.control(removal, deadline).await?;
-        }
-
-        // The jobs run side by side, so that one whose shard is down holds up no other. After the
-        // clock was corrected, the time of a job's last step may lie in the future.
-        let mut turns = Vec::new();
-        for job in controls.jobs.iter().filter(|job| !job.is_done) {
-            let idle_ms = now_ms.abs_diff(job.updated_at_ms);
-            if awaits_propagation(job) {
-                if idle_ms >= ABANDONED_MS {
-                    let ending = Change::UpdateJob(cancelled(job.clone()));
-                    self.timers.control(ending, deadline).await?;
-                }
-            } else if idle_ms >= STALLED_MS {
-                turns.push(self.timers.take_turn(job.clone(), deadline));
-            }
-        }
-        for outcome in futures::future::join_all(turns).await {
-            outcome?;
-        }
-        Ok(Next::Period)
-    }
 }

@@ -5,6 +5,7 @@
 
 mod batches;
 mod controls;
+mod jobs;
 mod monitor;
 mod operations;
 mod runner;
@@ -14,20 +15,21 @@ mod worker;
 
 use std::sync::Arc;
 
+use cirrus_control_plane::jobs::Jobs;
 use cirrus_gateway::Gateway;
 use cirrus_platform::tasks::Tasks;
 use cirrus_routing::RequestPath;
 
-use self::controls::TimerUpkeep;
 pub use self::monitor::TimerMonitor;
 use self::runner::TimerRunner;
 pub use self::service::Timers;
 
 impl Timers {
     /// Starts the tasks that run the due timers and messages, and the jobs that change them.
-    pub fn start(self: &Arc<Self>, path: &RequestPath, tasks: &Tasks) {
+    pub fn start(self: &Arc<Self>, path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
         tasks.start(TimerRunner::new(path));
-        tasks.start(TimerUpkeep::new(self));
+        jobs.run(self, tasks);
+        jobs.show(self);
     }
 
     /// Registers the methods about timers and messages.

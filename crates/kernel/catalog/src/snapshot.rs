@@ -11,7 +11,6 @@ use arc_swap::ArcSwap;
 use cirrus_auth::Policy;
 use cirrus_kv::View;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::StoredUserRestore;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::LibraryActivation;
 use cirrus_replication::Shard;
@@ -24,7 +23,7 @@ use crate::schema_engine::{CompiledSchema, SchemaEngine};
 use crate::terms::Terms;
 use crate::timer_controls::TimerControls;
 use crate::view::not_ready;
-use crate::{access, cluster, libraries, releases, user_restores};
+use crate::{access, cluster, libraries, releases};
 
 /// Maximum total size of the decoded sources, in bytes. A required library counts once for each
 /// library that requires it.
@@ -62,7 +61,6 @@ pub(crate) struct Decoded {
     policy: OnceLock<Arc<Policy>>,
     timer_controls: OnceLock<Arc<TimerControls>>,
     erasure_times: OnceLock<ErasureTimes>,
-    user_restores: OnceLock<Vec<StoredUserRestore>>,
     release_count: OnceLock<u64>,
 }
 
@@ -139,14 +137,6 @@ impl CatalogSnapshot {
     /// Returns when users were erased.
     pub fn erasure_times(&self) -> Result<&ErasureTimes, Failure> {
         self.get_or_decode(&self.decoded.erasure_times, ErasureTimes::read)
-    }
-
-    /// Returns the restores of users, including those that have ended, the oldest first.
-    pub fn user_restores(&self) -> Result<&[StoredUserRestore], Failure> {
-        let jobs = self.get_or_decode(&self.decoded.user_restores, |reads| {
-            user_restores::all(reads)
-        })?;
-        Ok(jobs.as_slice())
     }
 
     /// Whether any project has been deployed.
@@ -289,7 +279,8 @@ pub(crate) mod tests {
     use cirrus_proto::v1::UploadLibraryRequest;
 
     use super::*;
-    use crate::{WithoutSql, releases::single_files};
+    use crate::WithoutSql;
+    use crate::releases::single_files;
 
     /// A catalog in memory, which lends snapshots like a replica. Each has the next index.
     #[derive(Default)]

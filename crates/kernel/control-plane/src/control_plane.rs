@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use crate::backstop::QuarantineFile;
 use crate::catalog_watcher::CatalogWatcher;
 use crate::definitions::schedule_runner::ScheduleRunner;
+use crate::jobs::Jobs;
 use crate::migration::{LevelMigration, TagIndexBackfill};
 use crate::operations::Capacity;
 use crate::placement::planner::Planner;
@@ -84,6 +85,8 @@ pub struct ControlPlane {
     pub calls: Arc<Calls>,
     /// Serves `cirrus top`, and kills calls and other work.
     pub top: Arc<Top>,
+    /// Runs and lists long jobs.
+    pub jobs: Jobs,
     pub(crate) recent_metrics: RecentMetrics,
     pub(crate) capacity: Capacity,
     watcher: Arc<CatalogWatcher>,
@@ -142,6 +145,7 @@ impl ControlPlane {
             definitions: Definitions::new(path, config.linter),
             calls: Calls::new(path),
             top: Top::new(path),
+            jobs: Jobs::new(path),
             recent_metrics: RecentMetrics::new(path, &surveyor),
             capacity: Capacity::new(path.evaluators.procedure_settings()),
             status,
@@ -173,6 +177,7 @@ impl ControlPlane {
         self.membership.resume(identity).await?;
         self.watcher.refresh_at_start().await?;
 
+        self.jobs.show(&self.placement);
         self.membership.start();
         self.creator.start(wanted_replicas, tasks);
         self.watcher.start(tasks);

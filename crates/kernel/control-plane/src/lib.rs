@@ -18,7 +18,7 @@
 //! | `definitions` | [`Definitions`], `ScheduleRunner` | libraries and schedules |
 //! | `replicas`, `catalog_watcher` | the sweeps, `CatalogWatcher` | create, clean and remove this node's replicas |
 //! | `health` | [`Condition`] | lists what can be wrong |
-//! | [`paced_jobs`] | | runs the catalog's jobs page by page, at their rates |
+//! | [`jobs`] | [`Jobs`](jobs::Jobs) | runs and lists long jobs |
 //! | `planning` | | pure functions that choose moves and splits |
 //!
 //! Where a part needs something from a feature, it declares a small trait or takes a function:
@@ -39,10 +39,10 @@ pub mod doctor;
 mod forwarded_commands;
 mod health;
 mod identity;
+pub mod jobs;
 mod membership;
 mod migration;
 mod operations;
-pub mod paced_jobs;
 mod placement;
 mod planning;
 mod recovery;

@@ -3,7 +3,7 @@
 //! | part | attached by |
 //! | --- | --- |
 //! | commands and Lua functions | `evaluators` |
-//! | services, and their background tasks | [`Features::new`], [`Features::start`] |
+//! | services, background tasks and jobs | [`Features::new`], [`Features::start`] |
 //! | methods for clients | [`Services::register`] |
 //! | requests between nodes | `peers` |
 //! | work that a stop waits for | `stopping` |
@@ -17,7 +17,6 @@ mod stopping;
 
 use std::sync::Arc;
 
-use cirrus_backfills::BackfillRunner;
 use cirrus_control_plane::{HealthSource, LeftoverSweep};
 use cirrus_evaluator::Evaluators;
 use cirrus_gateway::drain::Drain;
@@ -175,13 +174,14 @@ impl Features {
     /// Starts the background tasks.
     fn start(&self, node: &ClusterNode) {
         let ClusterNode { path, tasks, .. } = node;
+        let jobs = &node.control().jobs;
         self.security.start(tasks);
-        self.sql.start(path, tasks);
-        self.timers.start(path, tasks);
+        self.sql.start(path, jobs, tasks);
+        self.timers.start(path, jobs, tasks);
         self.timer_monitor.start(tasks);
         self.releases.start(tasks);
-        self.history.start(path, tasks);
-        tasks.start(BackfillRunner::new(path));
+        self.history.start(path, jobs, tasks);
+        cirrus_backfills::start(path, jobs, tasks);
         tasks.start(LeftoverSweep::new(path, evaluators::sweep_pages));
         tasks.spawn(
             "dropping counts of keys",

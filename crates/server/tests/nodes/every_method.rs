@@ -49,7 +49,7 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,
      Procedures/ChangeMatchingTimers,Procedures/PauseTimers,Procedures/ResumeTimers,\
      Procedures/ListTimerJobs,Procedures/CancelTimerJob,Procedures/ListCallErrors,\
      Cluster/GetLogFilter,Cluster/SetLogFilter,Cluster/GetDiagnostics,Cluster/StopNode,\
-     Cluster/RestartNode,\
+     Cluster/RestartNode,Cluster/ListJobs,\
      Procedures/StartBackfill,Procedures/ListBackfills,Procedures/ChangeBackfill,\
      Procedures/ListTimerPauses,Procedures/ImportTimers,Cluster/Top,Cluster/KillActivity,\
      Procedures/ChangeTimers,Procedures/LintLibrary,Procedures/TestLibrary,Security/\

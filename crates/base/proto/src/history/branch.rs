@@ -3,9 +3,17 @@
 
 use super::job_names::RESTORES;
 use crate::internal::v1::{StoredBranch, StoredLayout, StoredRestore};
+use crate::size;
 use crate::v1::{Origin, RestoreState, RestoreStatus};
 
 impl RestoreStatus {
+    /// Says how far a restore is.
+    pub fn progress_text(read_bytes: u64, total_bytes: u64) -> String {
+        let loaded = size(read_bytes);
+        let total = size(total_bytes);
+        format!("{loaded} of {total} loaded, not counting the log")
+    }
+
     /// Returns the name by which `cirrus jobs` knows the restore with an id.
     pub fn job_name_of(job_id: u64) -> String {
         RESTORES.name_of(job_id)

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::job_names::USER_RESTORES;
 use crate::internal::v1::StoredUserRestore;
 use crate::v1::{RestoreState, UserRestoreJob, UserToRestore};
-use crate::{Failure, Reason};
+use crate::{Failure, Reason, counted};
 
 impl UserToRestore {
     /// Returns the name of the user who gets the data.
@@ -37,6 +37,12 @@ impl UserRestoreJob {
     /// Returns the name by which `cirrus jobs` knows this job.
     pub fn name(&self) -> String {
         Self::name_of(self.restore_id)
+    }
+
+    /// Says how far a job is.
+    pub fn progress_text(&self) -> String {
+        let users = counted(self.user_count, "user");
+        format!("{} of {users} restored", self.finished_count)
     }
 
     /// Returns the failure for an id that the catalog does not have.

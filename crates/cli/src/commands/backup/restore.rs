@@ -15,7 +15,7 @@ use super::status::origin_object;
 use super::{LINE_INTERVAL, progress_bar};
 use crate::arguments::{Format, Global, RestoreArgs};
 use crate::failure::{CommandError, Outcome};
-use crate::output::{self, on_one_line, size, time_with_ms};
+use crate::output::{self, on_one_line, time_with_ms};
 
 /// Runs the command. The exit status is 1 if transactions may have been restored only in part.
 pub(crate) async fn run(global: &Global, arguments: RestoreArgs) -> Outcome {
@@ -94,7 +94,7 @@ async fn wait(
         if printed_at.elapsed() >= LINE_INTERVAL && !std::io::stderr().is_terminal() {
             printed_at = Instant::now();
             let name = RestoreStatus::job_name_of(latest.job_id);
-            let progress = progress_text(latest.read_bytes, latest.total_bytes);
+            let progress = RestoreStatus::progress_text(latest.read_bytes, latest.total_bytes);
             output::explain(format!("{name}: {progress}"));
         }
     };
@@ -114,13 +114,6 @@ fn explain_news(shown: &RestoreResponse, latest: &RestoreResponse) {
         let problem = on_one_line(&latest.problem);
         output::explain(format!("The last attempt has failed: {problem}"));
     }
-}
-
-/// Says how far a restore is.
-pub(crate) fn progress_text(read_bytes: u64, total_bytes: u64) -> String {
-    let loaded = size(read_bytes);
-    let total = size(total_bytes);
-    format!("{loaded} of {total} loaded, not counting the log")
 }
 
 /// Prints what was restored. The exit status is 1 if transactions may be torn.

@@ -14,12 +14,6 @@ use crate::commands::backup::LINE_INTERVAL;
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, on_one_line};
 
-/// Says how far a job is.
-pub(crate) fn progress_text(job: &UserRestoreJob) -> String {
-    let users = counted(job.user_count, "user");
-    format!("{} of {users} restored", job.finished_count)
-}
-
 /// Returns a job that is running, or is among the latest that have ended.
 pub(super) async fn find(client: &Client, restore_id: u64) -> Result<UserRestoreJob, CommandError> {
     let jobs = client.admin().list_user_restores().await?;
@@ -33,7 +27,7 @@ pub(super) fn explain_failure(job: &UserRestoreJob, error: CommandError) -> Comm
     if job.is_copy {
         return error;
     }
-    let progress = progress_text(job);
+    let progress = job.progress_text();
     let advice = Aftermath::of_job(job).describe(Ending::Unfinished);
     error.map_message(|message| format!("{message}, with at least {progress}. {advice}"))
 }
@@ -91,7 +85,7 @@ async fn wait(
         }
         if shown_at.elapsed() >= LINE_INTERVAL {
             shown_at = Instant::now();
-            output::explain(format!("{}: {}", job.name(), progress_text(job)));
+            output::explain(format!("{}: {}", job.name(), job.progress_text()));
         }
     };
 

@@ -8,7 +8,7 @@ use cirrus_client::v1::{
     Backfill, BackfillFailure, BackfillOptions, BackfillState, StartBackfillRequest,
 };
 use cirrus_proto::json::array;
-use cirrus_proto::{counted, json_object};
+use cirrus_proto::json_object;
 use serde_json::Value;
 
 use super::call::json_values;
@@ -65,36 +65,6 @@ async fn start_request(
     Ok(request)
 }
 
-/// Says how far a backfill is.
-pub(crate) fn progress_text(backfill: &Backfill) -> String {
-    let changed = counted(backfill.changed, "user");
-    let verb = if backfill.dry_run {
-        "would change"
-    } else {
-        "changed"
-    };
-    format!(
-        "{changed} {verb}, {} unchanged, {} failed",
-        backfill.unchanged, backfill.failed
-    )
-}
-
-/// Says what keeps a backfill from going on; empty if nothing does.
-pub(crate) fn problem_text(backfill: &Backfill) -> String {
-    if backfill.state() == BackfillState::Stopped {
-        let name = Backfill::name_of(backfill.id);
-        let cause = match backfill.failed {
-            0 => "a recovery or a restore has stopped the backfill",
-            _ => "users have failed",
-        };
-        return format!("{cause}: see `cirrus jobs follow {name}`");
-    }
-    if backfill.waiting_reason.is_empty() {
-        return String::new();
-    }
-    format!("waiting after {}", backfill.waiting_reason)
-}
-
 /// Waits for a backfill, and prints its outcome. The exit status is 0 only if every user's call has
 /// succeeded.
 pub(crate) async fn follow(global: &Global, client: &Client, backfill_id: u64) -> Outcome {
@@ -107,7 +77,7 @@ pub(crate) async fn follow(global: &Global, client: &Client, backfill_id: u64) -
         BackfillState::Cancelled => "cancelled",
         _ => "stopped",
     };
-    let mut lines = vec![format!("{name} is {state}: {}.", progress_text(&backfill))];
+    let mut lines = vec![format!("{name} is {state}: {}.", backfill.progress_text())];
     if !failures.is_empty() {
         lines.push(failures_table(&failures));
     }
@@ -154,8 +124,8 @@ async fn wait(
     let show = |backfill: &Backfill| {
         if global.output == Format::Table && shown_at.elapsed() >= interval {
             shown_at = Instant::now();
-            let progress = progress_text(backfill);
-            let line = format!("{name}: {progress}. {}", problem_text(backfill));
+            let progress = backfill.progress_text();
+            let line = format!("{name}: {progress}. {}", backfill.problem_text());
             output::explain(line.trim_end());
         }
     };

@@ -1,13 +1,25 @@
+import { Cluster, type Job, JobKind, JobState } from "cirrus-db/v1/cluster";
+import { escapeText } from "../bytes";
 import { DialogButton } from "../components/dialog";
 import { Badge, Empty, Failure, Loaded, Notice, Prose, type Tone } from "../components/feedback";
 import { Card, Page } from "../components/layout";
 import { Table } from "../components/table";
 import { capitalized, listed } from "../format";
 import { useQuery } from "../requests";
-import { useSession } from "../session";
-import { type Job, JOB_RIGHTS, listJobs } from "./list";
+import { db, type Right, useSession } from "../session";
+import { cancellationOf } from "./cancellation";
 
-const TONES: Record<Job["state"], Tone> = { running: "info", cancelling: "neutral", paused: "warning", failed: "bad" };
+/** Each kind of job needs one of these, both to be listed and to be cancelled. */
+const JOB_RIGHTS: Right[] = ["backup", "cluster", "upload", "schema"];
+
+const TONES: Partial<Record<JobState, Tone>> = { [JobState.RUNNING]: "info", [JobState.PAUSED]: "warning", [JobState.FAILED]: "bad" };
+
+async function listJobs(signal: AbortSignal): Promise<{ jobs: Job[]; errors: string[] }> {
+  const { jobs, failures } = await db.raw.send(Cluster.method.listJobs, {}, { signal });
+  // The page says by itself which permissions are missing.
+  const errors = failures.filter(({ reason }) => reason !== "PERMISSION_DENIED").map(({ message }) => message);
+  return { jobs, errors };
+}
 
 export function JobsPage() {
   const { may } = useSession();
@@ -33,8 +45,7 @@ export function JobsPage() {
 }
 
 function Jobs() {
-  const { may } = useSession();
-  const listing = useQuery((signal) => listJobs(may, signal), [], 1000);
+  const listing = useQuery(listJobs, [], 1000);
   const empty = (
     <Empty title="No job is running">Backfills, backups, restores, schema rollouts and moves of shards show here until they end.</Empty>
   );
@@ -50,8 +61,8 @@ function Jobs() {
             keyOf={({ name }) => name}
             empty={errors.length > 0 ? null : empty}
             columns={[
-              ["Job", ({ name }) => name, "narrow"],
-              ["State", ({ state }) => <Badge tone={TONES[state]}>{state}</Badge>, "narrow"],
+              ["Job", ({ name }) => escapeText(name), "narrow"],
+              ["State", ({ state }) => <Badge tone={TONES[state] ?? "neutral"}>{JobState[state].toLowerCase()}</Badge>, "narrow"],
               ["Progress", (job) => <Progress job={job} />],
               ["Actions", (job) => <CancelButton job={job} onCancel={listing.reload} />, "actions"],
             ]}
@@ -62,11 +73,13 @@ function Jobs() {
   );
 }
 
-function Progress({ job: { name, progress, amount, problem } }: { job: Job }) {
+function Progress({ job: { name, kind, progress, done, total, problem } }: { job: Job }) {
+  // A backfill's text begins with its procedure's name.
+  const text = kind === JobKind.BACKFILL ? progress : capitalized(progress);
   return (
     <div class="stack">
-      <p>{progress}</p>
-      {amount && <progress aria-label={`Progress of ${name}`} value={Number(amount.done)} max={Number(amount.total) || 1} />}
+      <p>{escapeText(text)}</p>
+      {total > 0 && <progress aria-label={`Progress of ${name}`} value={Number(done)} max={Number(total)} />}
       {problem && (
         <Notice tone="warning">
           <Prose text={capitalized(problem)} />
@@ -76,15 +89,16 @@ function Progress({ job: { name, progress, amount, problem } }: { job: Job }) {
   );
 }
 
-function CancelButton({ job: { name, state, cancellation }, onCancel }: { job: Job; onCancel: () => void }) {
+function CancelButton({ job, onCancel }: { job: Job; onCancel: () => void }) {
+  const cancellation = cancellationOf(job);
   if (!cancellation) return null;
   const { verb, consequence, send } = cancellation;
   return (
     <DialogButton
       label={verb}
       look="link"
-      isHidden={verb === "Pause" ? state !== "running" : state === "cancelling"}
-      title={`${verb} ${name}?`}
+      isHidden={verb === "Pause" ? job.state !== JobState.RUNNING : job.state === JobState.CANCELLING}
+      title={`${verb} ${escapeText(job.name)}?`}
       confirm={`${verb} it`}
       isDestructive={verb === "End"}
       onConfirm={() => send().then(onCancel)}

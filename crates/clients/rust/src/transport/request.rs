@@ -88,7 +88,7 @@ unary_requests!([
     ListLibraryVersionsRequest, ListSchedulesRequest, ListTimerJobsRequest, ListTimerPausesRequest,
     ListLibrariesRequest, GetLibraryRequest, ListReleasesRequest, GetShadowRequest, GetPlanRequest,
     ListEventsRequest, GetSettingsRequest, SqlGetSchemaRequest, SqlListSchemasRequest,
-    ListUserRestoresRequest, ListBackfillsRequest,
+    ListUserRestoresRequest, ListBackfillsRequest, ListJobsRequest,
 ] {
     no_request_id!();
 

@@ -1,12 +1,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { GetBackupStatusResponseSchema, RestoreState } from "cirrus-db/v1/backups";
+import { JobKind, JobState, ListJobsResponseSchema } from "cirrus-db/v1/cluster";
 import { BackfillState, Procedures } from "cirrus-db/v1/procedures";
 import { launch, Visitor } from "../browser.js";
 import { TestCluster } from "../nodes/cluster.js";
 import { answer } from "./answer.js";
 
-const BACKUP_STATUS = "**/cirrus.v1.Backups/GetBackupStatus";
+const LIST_JOBS = "**/cirrus.v1.Cluster/ListJobs";
 
 test("on the page for jobs", async (context) => {
   const cluster = await TestCluster.start(1);
@@ -59,29 +59,27 @@ test("on the page for jobs", async (context) => {
   });
 
   await context.test("a single backup can be ended, but not one that the archive needs", async () => {
-    const backup = { running: 3n, copiedBytes: 1000n, totalBytes: 4000n };
-    const targets = [
-      { ...backup, url: "/archive", isArchive: true },
-      { ...backup, url: "/copy" },
+    const backup = { state: JobState.RUNNING, progress: "to /copy: 1.0 MB of about 4.0 MB copied", done: 1n, total: 4n };
+    const jobs = [
+      { ...backup, name: "backup-3", kind: JobKind.ARCHIVE_BACKUP },
+      { ...backup, name: "single-backup-3", kind: JobKind.SINGLE_BACKUP },
     ];
-    await page.route(BACKUP_STATUS, (route) => route.fulfill(answer(GetBackupStatusResponseSchema, { targets })));
-    await row("backup-3").getByText("1 kB of about 4 kB copied").waitFor();
+    await page.route(LIST_JOBS, (route) => route.fulfill(answer(ListJobsResponseSchema, { jobs })));
+    await row("backup-3").getByText("To /copy: 1.0 MB of about 4.0 MB copied").waitFor();
     assert.deepEqual(await row("backup-3").getByRole("button").allInnerTexts(), []);
     assert.deepEqual(await row("single-backup-3").getByRole("button").allInnerTexts(), ["End"]);
   });
 
-  await context.test("a restore of the cluster has the name that `cirrus jobs` takes", async () => {
-    const restore = { jobId: 0xabcn, url: "/archive", state: RestoreState.FAILED, problem: "a file is damaged" };
-    await page.route(BACKUP_STATUS, (route) => route.fulfill(answer(GetBackupStatusResponseSchema, { restore })));
-    await row("restore-0000000000000abc").getByText("A file is damaged").waitFor();
-  });
-
   await context.test("if one kind of job cannot be listed, the page says so, and shows the others", async () => {
-    const headers = { "grpc-status": "13", "grpc-message": "out of order" };
-    await page.route(BACKUP_STATUS, (route) => route.fulfill({ contentType: "application/grpc-web+proto", headers }));
+    const jobs = [{ name: "backfill-9", kind: JobKind.BACKFILL, state: JobState.RUNNING }];
+    const failures = [
+      { reason: "PERMISSION_DENIED", message: "no concern of this notice" },
+      { reason: "INTERNAL", message: "out of order" },
+    ];
+    await page.route(LIST_JOBS, (route) => route.fulfill(answer(ListJobsResponseSchema, { jobs, failures })));
     await visitor.sees("Some jobs may be missing");
     await visitor.sees("out of order");
-    await row("backfill-2").waitFor();
+    await row("backfill-9").waitFor();
   });
 
   assert.deepEqual(visitor.problems, []);

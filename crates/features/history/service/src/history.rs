@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_archive::Stores;
+use cirrus_control_plane::jobs::Jobs;
 use cirrus_control_plane::{
     ControlPlane, Reconciliation, Recovery, RecoveryPeers, RestoreLock, SecurityRecovery,
 };
@@ -12,8 +13,8 @@ use cirrus_routing::RequestPath;
 
 use crate::operations::Capacity;
 use crate::{
-    Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, RestoreRunner,
-    SecurityRestore, TornSearch, UserRestore, UserRestoreRunner,
+    Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, SecurityRestore,
+    TornSearch, UserRestore,
 };
 
 /// What restores and recoveries need from the cluster's security.
@@ -95,14 +96,16 @@ impl History {
     }
 
     /// Starts the tasks that make backups, and that run restores.
-    pub fn start(&self, path: &RequestPath, tasks: &Tasks) {
+    pub fn start(&self, path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
         tasks.start(BackupSupervisor::new(
             path.evaluators.rights().keys().clone(),
             path,
             &self.archivers,
             &self.backups,
         ));
-        tasks.start(RestoreRunner::new(&self.cluster_restore));
-        tasks.start(UserRestoreRunner::new(&self.user_restore));
+        jobs.run(&self.cluster_restore, tasks);
+        jobs.run(&self.user_restore, tasks);
+        jobs.show(&self.backups);
+        jobs.show(&self.user_restore);
     }
 }

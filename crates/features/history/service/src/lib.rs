@@ -24,6 +24,7 @@
 mod backup;
 mod changes;
 mod history;
+mod listing;
 mod log_reader;
 mod operations;
 mod past;
@@ -41,6 +42,6 @@ pub use changes::subscription::{HasRoom, Subscription};
 pub use changes::watchers::{MeteredMessage, metered};
 pub use history::{History, SecurityHooks};
 pub use past::Past;
-pub use restore::{ChunkLoader, ClusterRestore, RestoreRunner, SecurityRestore};
+pub use restore::{ChunkLoader, ClusterRestore, SecurityRestore};
 pub use transactions::torn::TornSearch;
-pub use user_restore::{UserRestore, UserRestoreRunner};
+pub use user_restore::UserRestore;

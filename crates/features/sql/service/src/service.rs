@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cirrus_control_plane::jobs::Jobs;
 use cirrus_limiter::Limiter;
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::limits::SqlLimits;
@@ -10,7 +11,7 @@ use cirrus_sql_evaluator::SqlFeature;
 
 use crate::databases::Databases;
 use crate::request_ids::RequestIds;
-use crate::rollouts::runner::RolloutRunner;
+use crate::rollouts::runner::RolloutJobs;
 use crate::schemas::catch_up::SchemaCatchUp;
 use crate::streams::databases::DatabaseStreams;
 use crate::{Rollouts, Schemas, SqlTransactions};
@@ -73,8 +74,14 @@ impl SqlService {
     }
 
     /// Starts the background tasks.
-    pub fn start(&self, path: &RequestPath, tasks: &Tasks) {
-        tasks.start(RolloutRunner::new(path, &self.databases));
+    pub fn start(&self, path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
+        let rollouts = RolloutJobs {
+            path: path.clone(),
+            databases: self.databases.clone(),
+        };
+        jobs.run(&Arc::new(rollouts), tasks);
+        jobs.show(&self.schemas);
+
         tasks.start(SchemaCatchUp::new(path));
         tasks.spawn(
             "closing erased users' databases",

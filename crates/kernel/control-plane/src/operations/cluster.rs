@@ -65,6 +65,8 @@ cirrus_gateway::handlers! {
             check_right_again(gateway, context)?;
             Ok(events)
         };
+    v1::ListJobsRequest => one, Need::Credentials,
+        |gateway, context, _| control.jobs.list(gateway, context).await;
     v1::GetSettingsRequest => one, Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             let settings = control.placement.get_settings(request, context.deadline).await?;

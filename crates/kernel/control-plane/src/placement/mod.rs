@@ -9,6 +9,7 @@
 
 mod failed_splits;
 mod hand_overs;
+mod job;
 pub(crate) mod layout_editor;
 mod nodes;
 pub(crate) mod planner;

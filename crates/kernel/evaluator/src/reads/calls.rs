@@ -20,7 +20,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
-use cirrus_proto::{Failure, OwnedPrincipal, Reason};
+use cirrus_proto::{Failure, OwnedPrincipal};
 use cirrus_quarantine::{Code, Leak, Quarantine};
 use cirrus_replication::{BriefView, ImpatientView, Shard, ShardClock, SnapshotView, is_final};
 use cirrus_storage::{Miss, ShardState};

@@ -54,7 +54,6 @@ use tokio::time::Instant;
 
 use self::archive_keys::KeySource;
 pub use self::chunks::ChunkLoader;
-pub use self::runner::RestoreRunner;
 
 /// What a restore needs from the node's rights and keys.
 pub trait SecurityRestore: Send + Sync {
@@ -97,7 +96,7 @@ pub struct ClusterRestore {
 }
 
 impl ClusterRestore {
-    /// Creates the service. A [`RestoreRunner`] does the work.
+    /// Creates the service. A restore's work is done as a job.
     // Each argument is a part that a restore uses. A struct would only hide the list.
     #[allow(clippy::too_many_arguments)]
     pub fn new(

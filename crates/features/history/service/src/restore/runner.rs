@@ -7,11 +7,12 @@
 //! A failure that may pass only ends an attempt, and the next one continues from the last
 //! checkpoint. After any other failure, the cluster stays closed until an operator acts.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::internal::v1::{RestorePhase, StoredRestore};
+use cirrus_control_plane::jobs::{JobWorker, NextStep};
+use cirrus_kv::View;
+use cirrus_platform::tasks::Cadence;
+use cirrus_proto::internal::v1::{RestorePhase, StoredLayout, StoredRestore};
 use cirrus_proto::v1::RestoreState;
 use cirrus_proto::{Failure, Reason, time_with_ms};
 
@@ -25,54 +26,55 @@ use super::timers::count_and_pause;
 /// The next leader repeats the work of about this time, and clients see the progress this often.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The task that runs the cluster's restore while this node leads the catalog.
-pub struct RestoreRunner(Arc<ClusterRestore>);
+/// A restore that the cluster works on, and the token with which the cluster is closed for it.
+#[derive(PartialEq)]
+pub struct ActiveRestore {
+    stored: StoredRestore,
+    token: u64,
+}
 
-impl RestoreRunner {
-    /// Creates the task. It does nothing until it is started.
-    pub fn new(service: &Arc<ClusterRestore>) -> RestoreRunner {
-        RestoreRunner(service.clone())
+impl ActiveRestore {
+    fn of(layout: &StoredLayout) -> Option<ActiveRestore> {
+        let stored = layout.unfinished_restore().filter(|job| job.is_active())?;
+        Some(ActiveRestore {
+            stored: stored.clone(),
+            token: layout.restore_token(),
+        })
     }
 }
 
-impl Task for RestoreRunner {
+impl JobWorker for ClusterRestore {
+    type Job = ActiveRestore;
+
     const NAME: &str = "restoring the cluster";
     const CADENCE: Cadence = Cadence::every_ms(200).backoff_ms(1000);
+    const WARNS_OF_RETRIES: bool = true;
 
-    async fn run(&mut self) -> Result<Next, Failure> {
-        let service = &self.0;
-        let layout = service.path.cluster.layout();
-        let Some(job) = layout.unfinished_restore().filter(|job| job.is_active()) else {
-            service.chunks.forget_archive();
-            return Ok(Next::Period);
-        };
-        if !service.path.cluster.leads_catalog() || layout.is_recovering() {
-            return Ok(Next::Period);
-        }
+    fn read(catalog: &dyn View) -> Result<Vec<ActiveRestore>, Failure> {
+        let layout = cirrus_catalog::layout(catalog)?;
+        Ok(Vec::from_iter(ActiveRestore::of(&layout)))
+    }
 
-        let token = layout.restore_token();
-        let attempt = Attempt::take_over(&service.lock, token, job.clone()).await?;
+    async fn step(&self, job: &ActiveRestore) -> Result<NextStep, Failure> {
+        let attempt = Attempt::take_over(&self.lock, job.token, job.stored.clone()).await?;
         let outcome = tokio::select! {
             biased;
-            outcome = Box::pin(service.run_phases(&attempt)) => outcome,
-            failure = service.store_checkpoints(&attempt) => return Err(failure),
+            outcome = Box::pin(self.run_phases(&attempt)) => outcome,
+            failure = self.store_checkpoints(&attempt) => return Err(failure),
         };
         if let Err(failure) = outcome {
-            service.chunks.forget_archive();
+            self.chunks.forget_archive();
             record_failure(&attempt, &failure).await?;
             return Err(failure);
         }
-        Ok(Next::Period)
+        Ok(NextStep::Later)
     }
 
-    fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
-        if has_changed && let Some(failure) = failure {
-            tracing::warn!(
-                %failure,
-                "an attempt to restore the cluster failed; `cirrus jobs` shows whether the \
-                 restore continues"
-            );
+    async fn tidy_up(&self) -> Result<(), Failure> {
+        if ActiveRestore::of(&self.path.cluster.layout()).is_none() {
+            self.chunks.forget_archive();
         }
+        Ok(())
     }
 }
 

@@ -57,7 +57,6 @@ use self::claim::Claim;
 use self::cordons::Cordons;
 use self::partners::Treatment;
 use self::restore_id::new_restore_id;
-pub use self::runner::UserRestoreRunner;
 use crate::past::Past;
 
 /// Whether all of a user's data goes back to what it was.

@@ -7,17 +7,18 @@
 //! The users' differences are never stored, since they contain users' values.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_catalog::{Committed, user_restores};
+use cirrus_control_plane::jobs::{JobWorker, NextStep};
+use cirrus_kv::View;
+use cirrus_platform::tasks::Cadence;
 use cirrus_proto::Failure;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{LogCursor, StoredUserRestore, UserRestorePlan};
 use cirrus_proto::v1::{Moment, SlotRange, UserToRestore};
 use futures::FutureExt as _;
-use tokio::time::Instant;
 
 use super::UserRestore;
 use super::attempt::Attempt;
@@ -29,89 +30,32 @@ use super::partners::Treatment;
 /// An attempt that has sent no heartbeat for this long is replaced.
 const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
-/// A job's latest heartbeat, and when this node first saw it. No two clocks are compared.
-#[derive(Clone, Copy)]
-struct Heartbeat {
-    attempt: u32,
-    count: u64,
-    seen_at: Instant,
-}
+impl JobWorker for UserRestore {
+    type Job = StoredUserRestore;
 
-/// The task that takes over restores of users while this node leads the catalog.
-pub struct UserRestoreRunner {
-    service: Arc<UserRestore>,
-    /// Those of the running jobs, by their ids.
-    heartbeats: BTreeMap<u64, Heartbeat>,
-}
-
-impl UserRestoreRunner {
-    /// Creates the task. It does nothing until it is started.
-    pub fn new(service: &Arc<UserRestore>) -> UserRestoreRunner {
-        UserRestoreRunner {
-            service: service.clone(),
-            heartbeats: BTreeMap::new(),
-        }
-    }
-
-    /// Notes the heartbeats of these jobs, and returns the jobs that need another attempt.
-    fn observe(&mut self, jobs: &[StoredUserRestore]) -> Vec<StoredUserRestore> {
-        let earlier = std::mem::take(&mut self.heartbeats);
-        let mut stalled = Vec::new();
-        for job in jobs.iter().filter(|job| job.is_running()) {
-            let mut heartbeat = Heartbeat {
-                attempt: job.attempt,
-                count: job.heartbeat_count,
-                seen_at: Instant::now(),
-            };
-            if let Some(seen) = earlier.get(&job.restore_id())
-                && seen.attempt == heartbeat.attempt
-                && seen.count == heartbeat.count
-            {
-                heartbeat = *seen;
-            }
-
-            self.heartbeats.insert(job.restore_id(), heartbeat);
-            if job.has_given_up || heartbeat.seen_at.elapsed() >= SILENCE_MAX {
-                stalled.push(job.clone());
-            }
-        }
-        stalled
-    }
-}
-
-impl Task for UserRestoreRunner {
     const NAME: &str = "finishing restores of users";
     const CADENCE: Cadence = Cadence::every_ms(1000);
+    const WARNS_OF_RETRIES: bool = true;
+    /// Each may take hundreds of megabytes.
+    const JOBS_AT_ONCE_MAX: usize = 1;
 
-    async fn run(&mut self) -> Result<Next, Failure> {
-        let cluster = &self.service.path.cluster;
-        if !cluster.leads_catalog() || cluster.layout().is_recovering() {
-            self.heartbeats.clear();
-            return Ok(Next::Period);
-        }
-        let catalog = cluster.catalog()?;
-        let stalled = self.observe(catalog.user_restores()?);
-        // An attempt may take hours, and must not keep the snapshot's memory.
-        drop(catalog);
-
-        // One job at a time, since each may take hundreds of megabytes.
-        let mut outcome = Ok(Next::Period);
-        for job in stalled {
-            if let Err(failure) = self.service.take_over(&job).boxed().await {
-                outcome = Err(failure);
-            }
-        }
-        outcome
+    fn read(catalog: &dyn View) -> Result<Vec<StoredUserRestore>, Failure> {
+        let mut jobs = user_restores::all(&Committed(catalog))?;
+        jobs.retain(StoredUserRestore::is_running);
+        Ok(jobs)
     }
 
-    fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
-        if has_changed && let Some(failure) = failure {
-            tracing::warn!(
-                %failure,
-                "an attempt to restore users failed; `cirrus jobs` shows whether the restore \
-                 continues"
-            );
+    fn patience(job: &StoredUserRestore) -> Duration {
+        if job.has_given_up {
+            Duration::ZERO
+        } else {
+            SILENCE_MAX
         }
+    }
+
+    async fn step(&self, job: &StoredUserRestore) -> Result<NextStep, Failure> {
+        self.take_over(job).boxed().await?;
+        Ok(NextStep::Later)
     }
 }
 

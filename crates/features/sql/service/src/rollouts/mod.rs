@@ -1,6 +1,7 @@
 //! Takes a schema's version to all its databases in a controlled way. The catalog has the state,
 //! and its leader does the work (`runner`).
 
+mod listing;
 pub(crate) mod runner;
 
 use std::collections::BTreeMap;
@@ -35,7 +36,7 @@ pub struct Rollouts {
 }
 
 impl Rollouts {
-    /// Creates the service. `RolloutRunner` does the upgrades.
+    /// Creates the service. `RolloutJobs` does the upgrades.
     pub fn new(
         path: &RequestPath,
         databases: &Arc<Databases>,

@@ -1,71 +1,60 @@
-//! The task with which the catalog's leader upgrades the databases of the running rollouts, a page
-//! at a time.
+//! The step of a rollout: the upgrades of a page of databases.
 
 use std::sync::Arc;
 
 use cirrus_catalog::running_rollouts;
-use cirrus_control_plane::paced_jobs::{Job, REQUEST_TIMEOUT, Rounds, next_round};
+use cirrus_control_plane::jobs::{JobWorker, NextStep, Pace, REQUEST_TIMEOUT};
 use cirrus_kv::View;
-use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_platform::tasks::Cadence;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout};
 use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlDatabaseInfo, SqlListRequest};
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_routing::{RequestPath, Router};
+use cirrus_routing::RequestPath;
 use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::databases::Databases;
 use crate::schemas::requests::list_request;
 
+/// Maximum number of databases that one rollout upgrades at once.
+const UPGRADES_AT_ONCE_MAX: u32 = 32;
+
 /// A rollout as the catalog has it.
 #[derive(PartialEq)]
-struct RunningRollout {
+pub(crate) struct RunningRollout {
     dbname: String,
     stored: StoredRollout,
 }
 
-impl Job for RunningRollout {
-    /// The dbname and the version. A shard that does not know the version yet would answer that
-    /// there is nothing to upgrade.
-    type Version = (String, u64);
+/// A node's part in the cluster's rollouts.
+pub(crate) struct RolloutJobs {
+    pub(crate) path: RequestPath,
+    pub(crate) databases: Arc<Databases>,
+}
 
-    const AT_ONCE_MAX: u32 = 32;
+impl JobWorker for RolloutJobs {
+    type Job = RunningRollout;
 
-    fn read_all(view: &dyn View) -> Result<Vec<Self>, Failure> {
-        let rollouts = running_rollouts(view)?.into_iter();
+    const NAME: &str = "rolling out schemas";
+    const CADENCE: Cadence = Cadence::every_ms(500);
+
+    fn read(catalog: &dyn View) -> Result<Vec<RunningRollout>, Failure> {
+        let rollouts = running_rollouts(catalog)?.into_iter();
         Ok(rollouts
             .map(|(dbname, stored)| RunningRollout { dbname, stored })
             .collect())
     }
 
-    fn version(&self) -> Self::Version {
-        let rollout = self.stored.rollout.as_ref();
-        let version = rollout.map_or(0, |rollout| rollout.version);
-        (self.dbname.clone(), version)
-    }
-}
-
-/// The task that runs rollouts.
-pub(crate) struct RolloutRunner {
-    router: Arc<Router>,
-    databases: Arc<Databases>,
-    rounds: Rounds<RunningRollout>,
-}
-
-impl RolloutRunner {
-    /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(path: &RequestPath, databases: &Arc<Databases>) -> Self {
-        RolloutRunner {
-            router: path.router.clone(),
-            databases: databases.clone(),
-            rounds: Rounds::new(path),
-        }
+    /// A shard that does not know the version yet would answer that there is nothing to upgrade.
+    fn version(running: &RunningRollout) -> Option<String> {
+        let rollout = running.stored.rollout.as_ref()?;
+        Some(format!("{} {}", running.dbname, rollout.version))
     }
 
     /// Upgrades a rollout's next page of databases, which takes about a second, and stores the
     /// progress in the catalog, even if the page was interrupted.
-    async fn run_page(&self, running: &RunningRollout) -> Result<(), Failure> {
+    async fn step(&self, running: &RunningRollout) -> Result<NextStep, Failure> {
         let mut progress = SqlAdvanceRollout {
             dbname: running.dbname.clone(),
             revision: running.stored.revision,
@@ -77,13 +66,18 @@ impl RolloutRunner {
         let advance = Kind::SqlAdvanceRollout(progress);
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         if is_last_page {
-            self.router.change_and_propagate(advance, deadline).await?;
+            self.path
+                .router
+                .change_and_propagate(advance, deadline)
+                .await?;
         } else {
-            self.router.change_catalog(advance, deadline).await?;
+            self.path.router.change_catalog(advance, deadline).await?;
         }
-        outcome
+        outcome.map(|()| NextStep::AtOnce)
     }
+}
 
+impl RolloutJobs {
     /// Upgrades the databases on a rollout's next page, and counts them in `progress`. Sets the
     /// token of the following page only if it has got to the end of this one.
     async fn upgrade_page(
@@ -109,8 +103,8 @@ impl RolloutRunner {
         progress.examined = page.databases.len() as u64;
         let chosen = choose_outdated(page.databases, rollout.version, percent);
 
-        let mut pace = self.rounds.pace(running, rate);
-        for batch in chosen.chunks(pace.batch_size()) {
+        let mut pace = Pace::<Self>::new(&self.path, running, rate);
+        for batch in chosen.chunks(pace.batch_size(UPGRADES_AT_ONCE_MAX)) {
             if !pace.begin_batch().await? {
                 return Ok(());
             }
@@ -174,14 +168,4 @@ fn choose_outdated(listed: Vec<SqlDatabaseInfo>, version: u64, percent: u32) -> 
         .filter_map(|info| info.database)
         .filter(is_chosen)
         .collect()
-}
-
-impl Task for RolloutRunner {
-    const NAME: &str = "rolling out schemas";
-    const CADENCE: Cadence = Cadence::every_ms(500);
-
-    async fn run(&mut self) -> Result<Next, Failure> {
-        let rollouts = self.rounds.begin().await?;
-        next_round(join_all(rollouts.iter().map(|running| self.run_page(running))).await)
-    }
 }

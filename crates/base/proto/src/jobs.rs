@@ -1,0 +1,23 @@
+//! The jobs that `ListJobs` returns.
+
+use crate::v1::{Job, JobKind, JobState};
+
+impl Job {
+    /// Creates a job's description, without any progress.
+    pub fn new(name: impl Into<String>, kind: JobKind, state: JobState) -> Job {
+        Job {
+            name: name.into(),
+            kind: kind.into(),
+            state: state.into(),
+            ..Job::default()
+        }
+    }
+}
+
+impl JobState {
+    /// Returns the state as `cirrus jobs` shows it, for example "running".
+    pub fn name(self) -> String {
+        let name = self.as_str_name().trim_start_matches("JOB_STATE_");
+        name.to_lowercase()
+    }
+}

@@ -1,0 +1,45 @@
+//! Shows backfills in the list of jobs.
+
+use cirrus_auth::Action;
+use cirrus_control_plane::jobs::JobList;
+use cirrus_proto::Failure;
+use cirrus_proto::v1::{
+    Backfill, BackfillState, Job, JobKind, JobState, ListBackfillsRequest, ListBackfillsResponse,
+};
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::runner::Backfills;
+
+impl JobList for Backfills {
+    fn right(&self) -> Action {
+        Action::Upload
+    }
+
+    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async move {
+            let request = ListBackfillsRequest::default();
+            let answer = self
+                .path
+                .router
+                .ask_catalog(request.into(), deadline)
+                .await?;
+            let backfills = ListBackfillsResponse::try_from(answer)?.backfills;
+            Ok(backfills.iter().filter_map(job_of).collect())
+        })
+    }
+}
+
+fn job_of(backfill: &Backfill) -> Option<Job> {
+    let state = match backfill.state() {
+        BackfillState::Running => JobState::Running,
+        BackfillState::Stopped => JobState::Failed,
+        _ => return None,
+    };
+    Some(Job {
+        progress: format!("{}: {}", backfill.procedure, backfill.progress_text()),
+        problem: backfill.problem_text(),
+        number: backfill.id,
+        ..Job::new(Backfill::name_of(backfill.id), JobKind::Backfill, state)
+    })
+}

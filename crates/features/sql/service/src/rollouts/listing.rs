@@ -1,0 +1,47 @@
+//! Shows rollouts in the list of jobs.
+
+use cirrus_auth::Action;
+use cirrus_control_plane::jobs::JobList;
+use cirrus_proto::v1::{
+    Job, JobKind, JobState, SqlListSchemasRequest, SqlRollout, SqlRolloutState,
+};
+use cirrus_proto::{Failure, counted};
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::schemas::Schemas;
+
+impl JobList for Schemas {
+    fn right(&self) -> Action {
+        Action::Schema
+    }
+
+    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async move {
+            let listed = self
+                .list_schemas(SqlListSchemasRequest::default(), deadline)
+                .await?;
+            let schemas = listed.schemas.into_iter();
+            Ok(schemas
+                .filter_map(|schema| job_of(schema.dbname, schema.rollout?))
+                .collect())
+        })
+    }
+}
+
+fn job_of(dbname: String, rollout: SqlRollout) -> Option<Job> {
+    let state = match rollout.state() {
+        SqlRolloutState::Running => JobState::Running,
+        SqlRolloutState::Paused => JobState::Paused,
+        SqlRolloutState::Stopped => JobState::Failed,
+        SqlRolloutState::Done | SqlRolloutState::Unspecified => return None,
+    };
+    let name = format!("rollout-{dbname}");
+    let upgraded = counted(rollout.upgraded, "database");
+    Some(Job {
+        progress: format!("version {}: {upgraded} upgraded", rollout.version),
+        problem: rollout.note,
+        subject: dbname,
+        ..Job::new(name, JobKind::Rollout, state)
+    })
+}
