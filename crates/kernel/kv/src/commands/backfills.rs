@@ -33,16 +33,7 @@ impl Internal for RunBackfill {
 
 impl Internal for AdvanceBackfill {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Catalog,
-            Cost::Long,
-            Space::NotNeeded,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::maintenance(Shards::Catalog, Cost::Long)
     }
 }
 

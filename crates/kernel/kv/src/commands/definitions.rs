@@ -59,11 +59,7 @@ macro_rules! definitions {
             has_request_id!();
 
             fn properties(&self) -> Properties {
-                Properties::new(Cause::Definition, Shards::Catalog, $cost, $space)
-            }
-
-            fn scope(&self) -> Scope<'_> {
-                Scope::Shard
+                Properties::definition($cost, $space)
             }
 
             fn validate(&self, limits: &Limits) -> Result<(), Failure> {
@@ -117,16 +113,7 @@ impl Description for SqlPutSchemaRequest {
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Definition,
-            Shards::Catalog,
-            Cost::Long,
-            Space::Needed,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::definition(Cost::Long, Space::Needed)
     }
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {

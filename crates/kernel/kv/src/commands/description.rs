@@ -14,8 +14,10 @@ pub trait Description {
     /// Returns how the command is routed, scheduled and recorded.
     fn properties(&self) -> Properties;
 
-    /// Returns the keys, databases or slots that the command names.
-    fn scope(&self) -> Scope<'_>;
+    /// Returns the keys, databases or slots that the command names. By default, it names none.
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
 
     /// Checks the fields, except for the request id.
     ///
@@ -124,6 +126,16 @@ impl Properties {
             stores_refusals: false,
             catalog_index: None,
         }
+    }
+
+    /// Returns those of the cluster's own upkeep, which must go on while the disks are full.
+    pub(super) const fn maintenance(shards: Shards, cost: Cost) -> Self {
+        Properties::new(Cause::Maintenance, shards, cost, Space::NotNeeded)
+    }
+
+    /// Returns those of a change of the catalog that archives keep.
+    pub(super) const fn definition(cost: Cost, space: Space) -> Self {
+        Properties::new(Cause::Definition, Shards::Catalog, cost, space)
     }
 
     pub(super) const fn dispatched(self, dispatch: Dispatch) -> Self {

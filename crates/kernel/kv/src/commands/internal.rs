@@ -25,7 +25,9 @@ pub(super) trait Internal {
     fn properties(&self) -> Properties;
 
     /// See [`Description::scope`].
-    fn scope(&self) -> Scope<'_>;
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
 
     /// Checks the fields, if any of them can be wrong regardless of the state.
     fn check(&self) -> Result<(), Failure> {
@@ -74,57 +76,26 @@ impl Internal for CreateCluster {
         )
         .leaders_own()
     }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
-    }
 }
 
 impl Internal for RegisterNode {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Catalog,
-            Cost::Small,
-            Space::NotNeeded,
-        )
+        Properties::maintenance(Shards::Catalog, Cost::Small)
         .during_restore()
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 }
 
 impl Internal for ChangeLayout {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Catalog,
-            Cost::Small,
-            Space::NotNeeded,
-        )
+        Properties::maintenance(Shards::Catalog, Cost::Small)
         .during_restore()
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 }
 
 impl Internal for ChangeBackups {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Catalog,
-            Cost::Small,
-            Space::NotNeeded,
-        )
+        Properties::maintenance(Shards::Catalog, Cost::Small)
         .during_restore()
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 }
 
@@ -138,20 +109,11 @@ impl Internal for ReplaceRecord {
         };
         Properties::new(cause, Shards::Catalog, Cost::Long, Space::NotNeeded).during_restore()
     }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
-    }
 }
 
 impl Internal for RequireCatalog {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::All,
-            Cost::Small,
-            Space::NotNeeded,
-        )
+        Properties::maintenance(Shards::All, Cost::Small)
         .during_restore()
         .after_catalog(self.catalog_index)
     }
@@ -193,26 +155,13 @@ impl Internal for SqlUpgrade {
 
 impl Internal for SqlAdvanceRollout {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Definition,
-            Shards::Catalog,
-            Cost::Small,
-            Space::NotNeeded,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::definition(Cost::Small, Space::NotNeeded)
     }
 }
 
 impl Internal for SweepExpired {
     fn properties(&self) -> Properties {
         Properties::new(Cause::Expiry, Shards::All, Cost::Small, Space::NotNeeded).leaders_own()
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -231,41 +180,19 @@ impl Internal for SweepPages {
     fn properties(&self) -> Properties {
         Properties::new(Cause::Expiry, Shards::Data, Cost::Long, Space::NotNeeded).leaders_own()
     }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
-    }
 }
 
 impl Internal for SplitShard {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Data,
-            Cost::Small,
-            Space::NotNeeded,
-        )
+        Properties::maintenance(Shards::Data, Cost::Small)
         .leaders_own()
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 }
 
 impl Internal for DropLeftovers {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Data,
-            Cost::Small,
-            Space::NotNeeded,
-        )
+        Properties::maintenance(Shards::Data, Cost::Small)
         .leaders_own()
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 }
 
@@ -273,25 +200,12 @@ impl Internal for BackfillTagIndex {
     fn properties(&self) -> Properties {
         Properties::new(Cause::Maintenance, Shards::Data, Cost::Long, Space::Needed).leaders_own()
     }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
-    }
 }
 
 impl Internal for NoteArchive {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::All,
-            Cost::Small,
-            Space::NotNeeded,
-        )
+        Properties::maintenance(Shards::All, Cost::Small)
         .leaders_own()
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 }
 
@@ -314,16 +228,7 @@ impl Internal for RestoreUser {
 impl Internal for ChangeUserRestore {
     fn properties(&self) -> Properties {
         // A restore must be able to end on full disks.
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Catalog,
-            Cost::Long,
-            Space::NotNeeded,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::maintenance(Shards::Catalog, Cost::Long)
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -336,16 +241,7 @@ impl Internal for ChangeUserRestore {
 
 impl Internal for CordonUsers {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Data,
-            Cost::Values(self.users.len()),
-            Space::NotNeeded,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::maintenance(Shards::Data, Cost::Values(self.users.len()))
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -369,19 +265,11 @@ impl Internal for RemoveErased {
     fn properties(&self) -> Properties {
         Properties::new(Cause::Delete, Shards::Data, Cost::Long, Space::NotNeeded).not_isolated()
     }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
-    }
 }
 
 impl Internal for Missing {
     fn properties(&self) -> Properties {
         Properties::new(Cause::Unspecified, Shards::All, Cost::Small, Space::Needed)
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 
     fn check(&self) -> Result<(), Failure> {

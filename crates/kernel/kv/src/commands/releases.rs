@@ -48,16 +48,7 @@ impl Description for ChangeRelease {
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Definition,
-            Shards::Catalog,
-            Cost::Long,
-            Space::Needed,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::definition(Cost::Long, Space::Needed)
     }
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
@@ -84,16 +75,7 @@ impl Description for ChangeRelease {
 
 impl Internal for StopShadowRequest {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Definition,
-            Shards::Catalog,
-            Cost::Small,
-            Space::NotNeeded,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::definition(Cost::Small, Space::NotNeeded)
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -103,16 +85,7 @@ impl Internal for StopShadowRequest {
 
 impl Internal for EndCanary {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Definition,
-            Shards::Catalog,
-            Cost::Small,
-            Space::NotNeeded,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::definition(Cost::Small, Space::NotNeeded)
     }
 
     fn check(&self) -> Result<(), Failure> {

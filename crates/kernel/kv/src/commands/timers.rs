@@ -51,17 +51,8 @@ impl Internal for DeliverMessages {
 
 impl Internal for AdvanceTimers {
     fn properties(&self) -> Properties {
-        Properties::new(
-            Cause::Maintenance,
-            Shards::Data,
-            Cost::Long,
-            Space::NotNeeded,
-        )
+        Properties::maintenance(Shards::Data, Cost::Long)
         .leaders_own()
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
     }
 }
 
@@ -103,15 +94,6 @@ impl Internal for ImportUserTimers {
 impl Internal for ControlTimers {
     fn properties(&self) -> Properties {
         // Archives leave out maintenance, and a restore needs the pauses and the jobs.
-        Properties::new(
-            Cause::Definition,
-            Shards::Catalog,
-            Cost::Long,
-            Space::NotNeeded,
-        )
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
+        Properties::definition(Cost::Long, Space::NotNeeded)
     }
 }

@@ -66,10 +66,6 @@ impl Internal for ForgetCommit {
             .during_restore()
             .leaders_own()
     }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Shard
-    }
 }
 
 fn request_of(call: &ReadCall) -> Result<&CallRequest, Failure> {
