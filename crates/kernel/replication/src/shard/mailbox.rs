@@ -366,6 +366,7 @@ impl Mailbox {
     }
 
     /// Returns the number of commands that take room in the mailbox.
+    #[cfg(test)]
     pub(crate) fn waiting(&self) -> usize {
         self.limiter.in_use()
     }

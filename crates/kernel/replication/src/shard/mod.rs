@@ -500,11 +500,6 @@ impl Shard {
         self.sleep.has_resigned()
     }
 
-    /// Returns the number of commands that wait for the executor.
-    pub fn mailbox_depth(&self) -> usize {
-        self.mailbox.waiting()
-    }
-
     /// Returns the term in which this replica leads, and the voters that must confirm this. Returns
     /// `None` if the replica does not lead, or has not yet applied everything up to the first entry
     /// of its term.
