@@ -12,19 +12,16 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
-    Cause, ChangeBackfillRequest, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin,
-    MissedTicks, RequestId, ScheduleProcedureRequest, SetLibraryLimitsRequest,
-    SqlChangeRolloutRequest, SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest,
-    SqlWithdrawSchemaRequest, StartBackfillRequest, UploadLibraryRequest,
+    ChangeBackfillRequest, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin, MissedTicks,
+    RequestId, ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlChangeRolloutRequest,
+    SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest, SqlWithdrawSchemaRequest,
+    StartBackfillRequest, UploadLibraryRequest,
 };
 use prost::Message;
 
 use super::backfills;
 use super::batch::at_operation;
-use super::description::{
-    Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id,
-};
-use super::scope::Scope;
+use super::description::{Cost, Description, INTERNAL, Properties, Require, Space, has_request_id};
 use crate::schedules;
 
 /// Maximum length in bytes of an author's name, for example in `uploaded_by`.

@@ -80,22 +80,19 @@ impl Internal for CreateCluster {
 
 impl Internal for RegisterNode {
     fn properties(&self) -> Properties {
-        Properties::maintenance(Shards::Catalog, Cost::Small)
-        .during_restore()
+        Properties::maintenance(Shards::Catalog, Cost::Small).during_restore()
     }
 }
 
 impl Internal for ChangeLayout {
     fn properties(&self) -> Properties {
-        Properties::maintenance(Shards::Catalog, Cost::Small)
-        .during_restore()
+        Properties::maintenance(Shards::Catalog, Cost::Small).during_restore()
     }
 }
 
 impl Internal for ChangeBackups {
     fn properties(&self) -> Properties {
-        Properties::maintenance(Shards::Catalog, Cost::Small)
-        .during_restore()
+        Properties::maintenance(Shards::Catalog, Cost::Small).during_restore()
     }
 }
 
@@ -114,8 +111,8 @@ impl Internal for ReplaceRecord {
 impl Internal for RequireCatalog {
     fn properties(&self) -> Properties {
         Properties::maintenance(Shards::All, Cost::Small)
-        .during_restore()
-        .after_catalog(self.catalog_index)
+            .during_restore()
+            .after_catalog(self.catalog_index)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -184,15 +181,13 @@ impl Internal for SweepPages {
 
 impl Internal for SplitShard {
     fn properties(&self) -> Properties {
-        Properties::maintenance(Shards::Data, Cost::Small)
-        .leaders_own()
+        Properties::maintenance(Shards::Data, Cost::Small).leaders_own()
     }
 }
 
 impl Internal for DropLeftovers {
     fn properties(&self) -> Properties {
-        Properties::maintenance(Shards::Data, Cost::Small)
-        .leaders_own()
+        Properties::maintenance(Shards::Data, Cost::Small).leaders_own()
     }
 }
 
@@ -204,8 +199,7 @@ impl Internal for BackfillTagIndex {
 
 impl Internal for NoteArchive {
     fn properties(&self) -> Properties {
-        Properties::maintenance(Shards::All, Cost::Small)
-        .leaders_own()
+        Properties::maintenance(Shards::All, Cost::Small).leaders_own()
     }
 }
 

@@ -10,14 +10,13 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ChangeRelease, EndCanary};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
-use cirrus_proto::v1::{Cause, Project, RequestId, ShadowSettings, StopShadowRequest};
+use cirrus_proto::v1::{Project, RequestId, ShadowSettings, StopShadowRequest};
 
 use super::definitions::{
     check_author, check_canary_percent, check_limit, check_schedule, check_schema,
 };
-use super::description::{Cost, Description, INTERNAL, Properties, Require, Shards, Space};
+use super::description::{Cost, Description, INTERNAL, Properties, Require, Space};
 use super::internal::Internal;
-use super::scope::Scope;
 
 /// Maximum number of entries in each list of a project.
 const ENTRIES_MAX: usize = 256;

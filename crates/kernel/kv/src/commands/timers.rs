@@ -51,8 +51,7 @@ impl Internal for DeliverMessages {
 
 impl Internal for AdvanceTimers {
     fn properties(&self) -> Properties {
-        Properties::maintenance(Shards::Data, Cost::Long)
-        .leaders_own()
+        Properties::maintenance(Shards::Data, Cost::Long).leaders_own()
     }
 }
 

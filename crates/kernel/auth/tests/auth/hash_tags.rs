@@ -1,5 +1,4 @@
 //! A rule never reaches another user by way of a hash tag.
-#![allow(clippy::unwrap_used)]
 
 use cirrus_auth::Action::{Call, Read, Write};
 use cirrus_auth::Resource::{Key, Prefix};

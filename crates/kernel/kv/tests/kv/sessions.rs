@@ -1,10 +1,6 @@
 //! Tests that requests take effect exactly once: with repeated, reused, acknowledged and expired
 //! request ids.
 
-#![allow(clippy::unwrap_used)]
-
-mod shard;
-
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use cirrus_kv::sessions::{self, Admission, OpenSessions, SmallReplies};
@@ -21,7 +17,8 @@ use cirrus_proto::v1::{
 };
 use proptest::prelude::*;
 use prost::Message;
-use shard::{Shard, bytes, increment, pairs, put, request_id};
+
+use crate::shard::{Shard, bytes, increment, pairs, put, request_id};
 
 fn incr(client: &str, sequence: u64, acknowledged_below: u64) -> Kind {
     Kind::Increment(IncrementRequest {
@@ -183,7 +180,7 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
     let reply = Reply {
         kind: Some(reply::Kind::Failure(failure)),
     };
-    shard::run_alone(&mut memory, &command, |tx| {
+    crate::shard::run_alone(&mut memory, &command, |tx| {
         assert_eq!(sessions::admit(tx, &command)?, Admission::New);
         let savepoint = tx.savepoint();
         tx.put(bytes("k"), bytes("half done"), 0, 0)?;
@@ -205,7 +202,7 @@ fn a_reply_can_be_remembered_in_another_transaction_than_the_admitting_one() {
     let command = Command::own(incr("c", 1, 0));
     let mut tx = memory.begin();
     assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::New);
-    let reply = shard::run_alone(&mut memory, &command, |tx| {
+    let reply = crate::shard::run_alone(&mut memory, &command, |tx| {
         let reply = evaluate(&command, tx)?;
         sessions::remember(tx, &command, &reply)?;
         Ok(reply)

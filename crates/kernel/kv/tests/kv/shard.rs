@@ -1,8 +1,5 @@
 //! A shard with one replica: evaluates a command, applies its effects, and checks the invariants.
 
-// Each test file uses only some of this module's functions.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
-
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -20,7 +17,7 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
 /// Lets `work` evaluate the only command of a batch, and applies the batch unless that fails.
-pub fn run_alone<T>(
+pub(crate) fn run_alone<T>(
     memory: &mut MemoryShard,
     command: &Command,
     work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>,
@@ -40,7 +37,7 @@ pub fn run_alone<T>(
     Ok(outcome)
 }
 
-pub struct Shard {
+pub(crate) struct Shard {
     pub memory: MemoryShard,
     /// The time on the leader's clock, which may be behind the shard's.
     pub now_ms: u64,
@@ -50,7 +47,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    pub fn new() -> Shard {
+    pub(crate) fn new() -> Shard {
         Shard {
             memory: MemoryShard::default(),
             now_ms: 1_000_000,
@@ -58,11 +55,11 @@ impl Shard {
         }
     }
 
-    pub fn run(&mut self, kind: Kind) -> Result<Reply, Failure> {
+    pub(crate) fn run(&mut self, kind: Kind) -> Result<Reply, Failure> {
         self.run_command(Command::own(kind))
     }
 
-    pub fn run_command(&mut self, command: Command) -> Result<Reply, Failure> {
+    pub(crate) fn run_command(&mut self, command: Command) -> Result<Reply, Failure> {
         validate(&command, &self.memory.limits)?;
 
         // Each command begins with the stored head, as the first one of a new leader does.
@@ -85,23 +82,23 @@ impl Shard {
     }
 
     /// Stores the head in the state, as each proposal does.
-    pub fn store_head(&mut self) {
+    pub(crate) fn store_head(&mut self) {
         let effect = self.memory.head.effect();
         self.memory.view.apply(&[effect]);
     }
 
-    pub fn reason(&mut self, kind: Kind) -> Reason {
+    pub(crate) fn reason(&mut self, kind: Kind) -> Reason {
         self.run(kind).unwrap_err().reason
     }
 
-    pub fn increment(&mut self, request: IncrementRequest) -> i64 {
+    pub(crate) fn increment(&mut self, request: IncrementRequest) -> i64 {
         match self.run(Kind::Increment(request)).unwrap().kind {
             Some(reply::Kind::Increment(response)) => response.value,
             other => panic!("an increment was answered with {other:?}"),
         }
     }
 
-    pub fn sweep(&mut self, limit: u32) -> SweepOutcome {
+    pub(crate) fn sweep(&mut self, limit: u32) -> SweepOutcome {
         match self
             .run(Kind::SweepExpired(SweepExpired { limit }))
             .unwrap()
@@ -112,7 +109,7 @@ impl Shard {
         }
     }
 
-    pub fn get(&self, key: &str) -> GetResponse {
+    pub(crate) fn get(&self, key: &str) -> GetResponse {
         let request = GetRequest {
             key: bytes(key),
             ..GetRequest::default()
@@ -126,7 +123,7 @@ impl Shard {
         .unwrap()
     }
 
-    pub fn text(&self, key: &str) -> Option<String> {
+    pub(crate) fn text(&self, key: &str) -> Option<String> {
         let response = self.get(key);
         response
             .found
@@ -156,7 +153,7 @@ impl Shard {
     }
 }
 
-pub fn pairs(view: &dyn View, table: Table) -> Vec<(Bytes, Bytes)> {
+pub(crate) fn pairs(view: &dyn View, table: Table) -> Vec<(Bytes, Bytes)> {
     let mut pairs = Vec::new();
     view.scan(table, &[], None, &mut |key, value| {
         pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
@@ -166,11 +163,11 @@ pub fn pairs(view: &dyn View, table: Table) -> Vec<(Bytes, Bytes)> {
     pairs
 }
 
-pub fn bytes(text: &str) -> Bytes {
+pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-pub fn put(key: &str, value: &str) -> PutRequest {
+pub(crate) fn put(key: &str, value: &str) -> PutRequest {
     PutRequest {
         key: bytes(key),
         value: bytes(value),
@@ -178,14 +175,14 @@ pub fn put(key: &str, value: &str) -> PutRequest {
     }
 }
 
-pub fn delete(key: &str) -> DeleteRequest {
+pub(crate) fn delete(key: &str) -> DeleteRequest {
     DeleteRequest {
         key: bytes(key),
         ..DeleteRequest::default()
     }
 }
 
-pub fn increment(key: &str, delta: i64) -> IncrementRequest {
+pub(crate) fn increment(key: &str, delta: i64) -> IncrementRequest {
     IncrementRequest {
         key: bytes(key),
         delta,
@@ -193,11 +190,15 @@ pub fn increment(key: &str, delta: i64) -> IncrementRequest {
     }
 }
 
-pub fn condition(kind: write_condition::Kind) -> Option<WriteCondition> {
+pub(crate) fn condition(kind: write_condition::Kind) -> Option<WriteCondition> {
     Some(WriteCondition { kind: Some(kind) })
 }
 
-pub fn request_id(client: &str, sequence: u64, acknowledged_below: u64) -> Option<RequestId> {
+pub(crate) fn request_id(
+    client: &str,
+    sequence: u64,
+    acknowledged_below: u64,
+) -> Option<RequestId> {
     Some(RequestId {
         client_id: bytes(client),
         sequence,

@@ -1,9 +1,5 @@
 //! Compares the work on one user with a walk of the whole shard, after random histories.
 
-#![allow(clippy::unwrap_used)]
-
-mod shard;
-
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -32,7 +28,8 @@ use cirrus_proto::{Failure, Reason};
 use proptest::prelude::*;
 use proptest::sample::select;
 use prost::Message as _;
-use shard::bytes;
+
+use crate::shard::bytes;
 
 /// These sort differently as names, as hash tags and as escaped strings.
 const USERS: &[&str] = &["a", "a\0", "ab", "abc", "a~", "b", "{", "{a", "~"];

@@ -1,7 +1,5 @@
 //! Libraries keep their timers apart: in imports, beside those of version 0.4, and in an upgrade.
 
-#![allow(clippy::unwrap_used)]
-
 use cirrus_kv::MemoryShard;
 use cirrus_kv::timers::{self, HandlerCall, Setter};
 use cirrus_proto::internal::v1::ShardTimers;

@@ -1,9 +1,5 @@
 //! Tests reads that bypass the executor.
 
-#![allow(clippy::unwrap_used)]
-
-mod shard;
-
 use bytes::Bytes;
 use cirrus_kv::{ExpiryCheck, filter_page, shard_scan};
 use cirrus_proto::Reason;
@@ -11,7 +7,8 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ShardScan, ShardScanResult};
 use cirrus_proto::v1::{GetRequest, PutRequest, SlotRange};
 use proptest::prelude::*;
-use shard::{Shard, bytes, put};
+
+use crate::shard::{Shard, bytes, put};
 
 fn shard_with(keys: &[&str]) -> Shard {
     let mut shard = Shard::new();

@@ -1,8 +1,6 @@
 //! Timers and messages are due at their times and in their order, are retried, and stay within
 //! their user's limits.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -1,7 +1,4 @@
 //! What one caller can do to the sessions and the shard of others.
-#![allow(clippy::unwrap_used)]
-
-mod shard;
 
 use cirrus_kv::{ExpiryCheck, describe, effect, sessions, shard_scan};
 use cirrus_proto::Reason;
@@ -13,7 +10,8 @@ use cirrus_proto::v1::{
     BatchRequest, Compare, GetRequest, IncrementRequest, TransactOperation, TransactRequest,
     WriteOperation, write_operation,
 };
-use shard::{Shard, delete, increment, put, request_id};
+
+use crate::shard::{Shard, delete, increment, put, request_id};
 
 fn transact(operations: impl IntoIterator<Item = Operation>) -> TransactRequest {
     let success = operations

@@ -1,5 +1,4 @@
 //! Tests which ticks of a schedule run, and how they are recorded.
-#![allow(clippy::unwrap_used)]
 
 use cirrus_kv::MemoryShard;
 use cirrus_kv::schedules::{self, BACKLOG_MAX, Next, Tick};

@@ -1,7 +1,5 @@
 //! Tests transactions across shards, on shards in memory. The test itself plays the coordinator.
 
-#![allow(clippy::unwrap_used)]
-
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

@@ -6,8 +6,6 @@
 //! - Full queues do not wait for each other, and stay bounded.
 //! - An import stores each timer and message once, however often it is repeated.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -1,9 +1,5 @@
 //! Compares transactions and overlays with simple models that use maps.
 
-#![allow(clippy::unwrap_used)]
-
-mod shard;
-
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 
@@ -17,7 +13,8 @@ use cirrus_proto::v1::write_condition::Kind as Condition;
 use cirrus_proto::v1::{DeleteRequest, PutRequest};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use shard::{Shard, bytes, condition, delete, increment, pairs, put};
+
+use crate::shard::{Shard, bytes, condition, delete, increment, pairs, put};
 
 type Model = BTreeMap<Bytes, Bytes>;
 

@@ -1,8 +1,6 @@
 //! A restore gives a user exactly the timers and messages of a past moment, with all that depends
 //! on them.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

@@ -1,7 +1,5 @@
 //! The marks of imported timers last for their lifetime, and then leave nothing behind.
 
-#![allow(clippy::unwrap_used)]
-
 use bytes::Bytes;
 use cirrus_kv::tables::{owner_of, slot_of};
 use cirrus_kv::timers::restore::{Difference, Entries, entries_of, replace};

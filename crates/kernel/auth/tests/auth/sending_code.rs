@@ -1,5 +1,4 @@
 //! Sending code is a right of its own.
-#![allow(clippy::unwrap_used)]
 
 use cirrus_auth::{Action, Policy, Resource, Rule, changes, needs};
 use cirrus_proto::internal::v1::command::Kind;

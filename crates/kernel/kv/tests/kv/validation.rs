@@ -1,10 +1,6 @@
 //! Tests requests that are refused before they reach the mailbox, and the keys that route a
 //! command.
 
-#![allow(clippy::unwrap_used)]
-
-mod shard;
-
 use bytes::Bytes;
 use cirrus_kv::{databases, describe, keys, validate};
 use cirrus_proto::Reason;
@@ -19,7 +15,8 @@ use cirrus_proto::v1::{
     SqlDatabase, SqlExecuteRequest, SqlStatement, TransactOperation, TransactRequest,
     UploadLibraryRequest, WriteCondition, WriteOperation, transact_operation, write_operation,
 };
-use shard::{bytes, condition, delete, increment, put, request_id};
+
+use crate::shard::{bytes, condition, delete, increment, put, request_id};
 
 fn command(kind: Kind) -> Command {
     Command::own(kind)

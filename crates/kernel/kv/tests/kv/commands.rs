@@ -1,9 +1,5 @@
 //! Tests the replies and effects of commands.
 
-#![allow(clippy::unwrap_used)]
-
-mod shard;
-
 use cirrus_kv::{Transaction, evaluate_batch, has_sql};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::effect::Change;
@@ -20,7 +16,8 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use shard::{Shard, bytes, condition, delete, increment, pairs, put};
+
+use crate::shard::{Shard, bytes, condition, delete, increment, pairs, put};
 
 fn run_put(shard: &mut Shard, request: PutRequest) -> PutResponse {
     match shard.run(Kind::Put(request)).unwrap().kind {

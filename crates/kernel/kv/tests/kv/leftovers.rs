@@ -1,9 +1,5 @@
 //! Tests that a shard gets rid of the other half after a split, and does not use it meanwhile.
 
-#![allow(clippy::unwrap_used)]
-
-mod shard;
-
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -13,7 +9,8 @@ use cirrus_proto::internal::v1::{
     BackfillTagIndex, Command, DropLeftovers, SplitShard, SweepExpired, Table,
 };
 use cirrus_proto::v1::SlotRange;
-use shard::bytes;
+
+use crate::shard::bytes;
 
 fn run(shard: &mut MemoryShard, kind: Kind) {
     let command = Command::own(kind);
