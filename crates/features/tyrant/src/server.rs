@@ -54,7 +54,7 @@ fn sleep(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer
 
     // Other tasks cannot wait for that. A call that runs out of time here is repeated on a thread
     // of its own.
-    if access.transaction.scheduling().is_thread_shared() {
+    if access.transaction.is_thread_shared() {
         access.budget.exhaust();
     }
 

@@ -2,8 +2,8 @@
 //! passes other commands to the catalog or a feature. A command with a request id takes effect at
 //! most once.
 //!
-//! `steps` has the steps that each command passes. One of them, [`ShardEvaluator::run`], chooses the
-//! code for its kind.
+//! `steps` has the steps that each command passes. One of them, [`ShardEvaluator::run`], chooses
+//! the code for its kind.
 
 mod backfills;
 mod cordons;
@@ -32,7 +32,7 @@ use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::v1::{CallRequest, DeleteRangeRequest, SlotRange};
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
-use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome, ThreadKind};
+use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome};
 
 use self::cordons::Cordons;
 use self::participant::Participant;
@@ -123,12 +123,7 @@ impl ShardEvaluator {
     }
 
     /// Passes a command to the code for its kind.
-    fn run(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Outcome {
+    fn run(&mut self, command: &Command, transaction: &mut Transaction<'_>) -> Outcome {
         let Some(kind) = &command.kind else {
             return Err(Failure::invalid_field("kind", "no command is set"));
         };
@@ -140,14 +135,14 @@ impl ShardEvaluator {
 
             // These need neither Lua nor the catalog.
             Kind::Batch(request) if has_sql(request) => {
-                self.run_in_feature(command, transaction, thread)?
+                self.run_in_feature(command, transaction)?
             }
             Kind::DeleteRange(request) => self.delete_range(command, request, transaction)?,
 
             // Procedures.
             Kind::Call(request) => {
                 return self.supervised_call(command, request, |evaluator| {
-                    evaluator.call_unless_foreseen(command, request, transaction, thread)
+                    evaluator.call_unless_foreseen(command, request, transaction)
                 });
             }
             Kind::ReadCall(read) => self.read_call(command, read, transaction)?,
@@ -188,7 +183,7 @@ impl ShardEvaluator {
                 None if self.shard_id == CATALOG_SHARD => {
                     self.catalog_evaluator.evaluate(kind, transaction)?
                 }
-                None => self.run_in_feature(command, transaction, thread)?,
+                None => self.run_in_feature(command, transaction)?,
             },
         };
         Ok(evaluated(reply))
@@ -199,10 +194,9 @@ impl ShardEvaluator {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
     ) -> Result<reply::Kind, Failure> {
         for feature in &mut self.features {
-            if let Some(outcome) = feature.evaluate(command, transaction, thread) {
+            if let Some(outcome) = feature.evaluate(command, transaction) {
                 return outcome;
             }
         }
@@ -238,10 +232,9 @@ impl ShardEvaluator {
         command: &Command,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
     ) -> Outcome {
         let Some(kind) = CallKind::of(request, transaction) else {
-            return self.call(command, request, transaction, thread);
+            return self.call(command, request, transaction);
         };
 
         self.forecasts
@@ -250,7 +243,7 @@ impl ShardEvaluator {
             return Err(Failure::deferred());
         }
 
-        let outcome = self.call(command, request, transaction, thread);
+        let outcome = self.call(command, request, transaction);
         if !outcome.as_ref().is_err_and(Failure::is_deferred) {
             self.forecasts.learn(kind, request, transaction);
         }
@@ -263,17 +256,16 @@ impl ShardEvaluator {
         command: &Command,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
     ) -> Outcome {
         let calls = &mut self.calls;
         let databases = databases_of(&mut self.features);
         let principal = command.principal();
         if request.dry_run {
-            let response = calls.dry_run(principal, request, transaction, thread, databases)?;
+            let response = calls.dry_run(principal, request, transaction, databases)?;
             return Ok(evaluated(reply::Kind::Call(Box::new(response))));
         }
 
-        let response = calls.call(principal, request, transaction, thread, databases)?;
+        let response = calls.call(principal, request, transaction, databases)?;
         let procedure = if response.failure.is_none() {
             Some((request.procedure.clone(), response.library_version))
         } else {

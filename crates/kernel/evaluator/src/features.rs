@@ -15,7 +15,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{CallRequest, DatabaseEffect};
 use cirrus_quarantine::Leak;
-use cirrus_replication::{Attempt, Shard, ThreadKind};
+use cirrus_replication::{Attempt, Shard};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -88,7 +88,8 @@ pub trait ShardFeature: Send {
         None
     }
 
-    /// Prepares for a run of a command, and drops what is left of the last one. An error fails the command.
+    /// Prepares for a run of a command, and drops what is left of the last one. An error fails the
+    /// command.
     fn begin_run(
         &mut self,
         command: &Command,
@@ -102,7 +103,6 @@ pub trait ShardFeature: Send {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
     ) -> Option<Result<reply::Kind, Failure>>;
 
     /// Whether a command of the feature leaves its request id unused with this reply.

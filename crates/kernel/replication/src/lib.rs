@@ -59,7 +59,7 @@ pub use replication::{
     EXTENDED_HAND_OVER_MAX, MakeEvaluator, Replication, ReplicationConfig, WantedReplica,
 };
 pub use shard::batcher::is_final;
-pub use shard::evaluator::{Attempt, Evaluated, Evaluator, Outcome, ThreadKind};
+pub use shard::evaluator::{Attempt, Evaluated, Evaluator, Outcome};
 pub use shard::executor::TIMER_NOTICE_MS;
 pub use shard::load::{BusyTime, Load};
 pub use shard::mailbox::{CommandResult, Executed, PipelineId};

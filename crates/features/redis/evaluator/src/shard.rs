@@ -10,7 +10,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::RedisExecuteResponse;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_redis_commands::{RunMode, inspection};
-use cirrus_replication::{Attempt, ThreadKind};
+use cirrus_replication::Attempt;
 
 use crate::guard::{self, Runner};
 
@@ -73,14 +73,14 @@ impl ShardFeature for ShardRedis {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
     ) -> Option<Result<reply::Kind, Failure>> {
         let response = match command.kind.as_ref()? {
             Kind::Redis(request) => {
                 let runner = self.runner.get_or_insert_default();
-                let mode = match thread {
-                    ThreadKind::Shared => RunMode::SharedThread,
-                    ThreadKind::Own => RunMode::OwnThread,
+                let mode = if transaction.is_thread_shared() {
+                    RunMode::SharedThread
+                } else {
+                    RunMode::OwnThread
                 };
                 guard::run(runner, &self.node, command, request, transaction, mode)
             }

@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Command, Lock, Reply, Table, reply};
 use cirrus_quarantine::{Code, Suspect};
-use cirrus_replication::{Attempt, ThreadKind};
+use cirrus_replication::Attempt;
 use cirrus_sql::{DatabaseId, database_of_entry};
 use tokio::sync::Notify;
 
@@ -38,7 +38,6 @@ impl ShardFeature for ShardSql {
         &mut self,
         command: &Command,
         transaction: &mut Transaction<'_>,
-        _: ThreadKind,
     ) -> Option<Result<reply::Kind, Failure>> {
         let NodeContext {
             rights, quarantine, ..

@@ -18,7 +18,6 @@ use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, Schedule, Trigger};
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_replication::ThreadKind;
 
 use super::databases::CallDatabases;
 use super::handlers::CatalogHandlers;
@@ -138,9 +137,10 @@ impl<'r> Callee<'r> {
             scope: library_scope.as_ref().map(|scope| scope as &dyn CallScope),
             candidate,
         };
+        let is_thread_shared = false;
         let invocation = Invocation {
             dry_run: true,
-            ..self.invocation(request, &handlers, None, ThreadKind::Own)
+            ..self.invocation(request, &handlers, None, is_thread_shared)
         };
 
         let mut databases = CallDatabases::new(databases, &self.found);
@@ -219,16 +219,12 @@ impl<'r> Callee<'r> {
         request: &'a CallRequest,
         handlers: &'a CatalogHandlers<'a>,
         trace: Option<&'a Trace>,
-        thread: ThreadKind,
+        is_thread_shared: bool,
     ) -> Invocation<'a> {
         let arguments = if request.values.is_empty() {
             Arguments::Strings(&request.args)
         } else {
             Arguments::Values(&request.values)
-        };
-        let patience = match thread {
-            ThreadKind::Shared => Some(SHARED_THREAD_TIME_MAX),
-            ThreadKind::Own => None,
         };
 
         Invocation {
@@ -247,7 +243,7 @@ impl<'r> Callee<'r> {
             handlers: Some(handlers),
             trace,
             dry_run: request.dry_run,
-            patience,
+            patience: is_thread_shared.then_some(SHARED_THREAD_TIME_MAX),
         }
     }
 }

@@ -21,7 +21,7 @@ use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallEffect, CallRequest, CallResponse, CallStep, DryRun, Schedule};
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_quarantine::Leak;
-use cirrus_replication::{Outcome, ThreadKind, is_final};
+use cirrus_replication::{Outcome, is_final};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -129,11 +129,10 @@ impl CallRunner {
         principal: Principal<'_>,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
         databases: AttachedDatabases<'_>,
     ) -> Result<CallResponse, Failure> {
-        let callee = self.resolve(principal, request, transaction, thread)?;
-        self.answer(request, &callee, transaction, thread, databases)
+        let callee = self.resolve(principal, request, transaction)?;
+        self.answer(request, &callee, transaction, databases)
     }
 
     /// Like [`call`](Self::call), but the procedure must be declared read-only. If `reports_reads`
@@ -147,18 +146,13 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         databases: AttachedDatabases<'_>,
     ) -> Result<(CallResponse, Option<ReadSet>), Failure> {
-        let thread = if transaction.scheduling().is_thread_shared() {
-            ThreadKind::Shared
-        } else {
-            ThreadKind::Own
-        };
-        let mut callee = self.resolve(principal, request, transaction, thread)?;
+        let mut callee = self.resolve(principal, request, transaction)?;
         callee.reads = reports_reads.then(RefCell::default);
         if !callee.is_read_only() {
             return Err(not_read_only(request));
         }
 
-        let response = self.answer(request, &callee, transaction, thread, databases)?;
+        let response = self.answer(request, &callee, transaction, databases)?;
         let read_set = callee.reads.map(|reads| ReadSet {
             reads_time: transaction.depends_on_time(),
             ..reads.into_inner().into_message()
@@ -185,7 +179,7 @@ impl CallRunner {
 
         self.handler_seeds
             .lend(&schedule.name, callee.user, transaction);
-        let answer = self.answer(&request, &callee, transaction, ThreadKind::Own, databases);
+        let answer = self.answer(&request, &callee, transaction, databases);
 
         let outcome = match answer {
             Ok(response) => Ok(response),
@@ -218,7 +212,7 @@ impl CallRunner {
 
         self.handler_seeds
             .lend(timer.id.encode_to_vec(), callee.user, transaction);
-        self.answer(&request, &callee, transaction, ThreadKind::Own, databases)?;
+        self.answer(&request, &callee, transaction, databases)?;
         Ok(callee.library_version())
     }
 
@@ -255,10 +249,9 @@ impl CallRunner {
         principal: Principal<'_>,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
         mut databases: AttachedDatabases<'_>,
     ) -> Result<CallResponse, Failure> {
-        let callee = self.resolve(principal, request, transaction, thread)?;
+        let callee = self.resolve(principal, request, transaction)?;
 
         let before = transaction.savepoint();
         let trace = Trace::begin();
@@ -267,7 +260,6 @@ impl CallRunner {
             &callee,
             Some(&trace),
             transaction,
-            thread,
             databases.as_deref_mut(),
         );
         let outcome = match outcome {
@@ -305,21 +297,21 @@ impl CallRunner {
         principal: Principal<'r>,
         request: &'r CallRequest,
         transaction: &Transaction<'_>,
-        thread: ThreadKind,
     ) -> Result<Callee<'r>, Failure> {
         // The compiler cannot be stopped, so it must not run on a shared thread.
-        if request.eval.is_some() && thread == ThreadKind::Shared {
+        if request.eval.is_some() && transaction.is_thread_shared() {
             return Err(self.move_to_own_thread(request, transaction));
         }
 
         // Only the shard's own thread may wait for this node's catalog to catch up.
         let index = transaction.head().catalog_index;
-        let catalog = match thread {
-            ThreadKind::Own => self.catalog.snapshot(index, CATALOG_WAIT)?,
-            ThreadKind::Shared => match self.catalog.snapshot(index, Duration::ZERO) {
+        let catalog = if !transaction.is_thread_shared() {
+            self.catalog.snapshot(index, CATALOG_WAIT)?
+        } else {
+            match self.catalog.snapshot(index, Duration::ZERO) {
                 Ok(catalog) => catalog,
                 Err(_) => return Err(self.move_to_own_thread(request, transaction)),
-            },
+            }
         };
         self.resolve_in(catalog, Origin::Request, principal, request)
     }
@@ -391,19 +383,11 @@ impl CallRunner {
         request: &CallRequest,
         callee: &Callee<'_>,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
         databases: AttachedDatabases<'_>,
     ) -> Result<CallResponse, Failure> {
         let trace = request.trace.then(Trace::begin);
         let before = transaction.savepoint();
-        let outcome = self.invoke(
-            request,
-            callee,
-            trace.as_ref(),
-            transaction,
-            thread,
-            databases,
-        );
+        let outcome = self.invoke(request, callee, trace.as_ref(), transaction, databases);
 
         let mut response = match outcome {
             Ok(outcome) => call_response(callee.library_version(), outcome),
@@ -453,7 +437,6 @@ impl CallRunner {
         callee: &Callee<'_>,
         trace: Option<&Trace>,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
         databases: AttachedDatabases<'_>,
     ) -> Result<CallOutcome, Failure> {
         if let Some(refusal) = transaction.refusal() {
@@ -462,9 +445,10 @@ impl CallRunner {
             }
             return Err(refusal.clone());
         }
+        let is_thread_shared = transaction.is_thread_shared();
         // If this version is not loaded yet, the call may be slow, even if calls to earlier
         // versions were quick.
-        if thread == ThreadKind::Shared && !self.is_ready_for(callee) {
+        if is_thread_shared && !self.is_ready_for(callee) {
             return Err(self.move_to_own_thread(request, transaction));
         }
 
@@ -489,7 +473,7 @@ impl CallRunner {
             scope: call_scope,
             candidate: None,
         };
-        let invocation = callee.invocation(request, &handlers, trace, thread);
+        let invocation = callee.invocation(request, &handlers, trace, is_thread_shared);
 
         let began = Instant::now();
         let function = callee.procedure.function;
@@ -543,9 +527,10 @@ impl CallRunner {
             self.quick.record_sql(&request.procedure);
         } else {
             // On a shared thread, a call only waits for the processor, which is not its fault.
-            let duration = match thread {
-                ThreadKind::Shared => took.min(cpu),
-                ThreadKind::Own => took,
+            let duration = if is_thread_shared {
+                took.min(cpu)
+            } else {
+                took
             };
             self.quick.record(&request.procedure, Some(duration));
         }

@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::{BackfillEffect, BackfillOutcome, RunBackfill, r
 use cirrus_proto::v1::{self, BackfillState, CallRequest, DryRun};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
-use cirrus_replication::{Evaluated, ThreadKind};
+use cirrus_replication::Evaluated;
 
 use super::{ShardEvaluator, evaluated};
 use crate::features::databases_of;
@@ -149,11 +149,10 @@ impl ShardEvaluator {
         let response = self.supervised(&suspect, |evaluator| {
             let calls = &mut evaluator.calls;
             let databases = databases_of(&mut evaluator.features);
-            let thread = ThreadKind::Own;
             if call.dry_run {
-                calls.dry_run(Principal::Cluster, &call, transaction, thread, databases)
+                calls.dry_run(Principal::Cluster, &call, transaction, databases)
             } else {
-                calls.call(Principal::Cluster, &call, transaction, thread, databases)
+                calls.call(Principal::Cluster, &call, transaction, databases)
             }
         })??;
 

@@ -23,7 +23,7 @@ use cirrus_proto::internal::v1::{
     Unbatched, reply,
 };
 use cirrus_proto::v1::TimerId;
-use cirrus_replication::{Attempt, Evaluated, Evaluator as _, Outcome, ThreadKind, is_final};
+use cirrus_replication::{Attempt, Evaluated, Evaluator as _, Outcome, is_final};
 use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated, timers};
@@ -36,7 +36,6 @@ const WRITTEN_BYTES_MAX: usize = 512 << 10;
 
 /// A handler never moves to another thread, and the batch allows no prefetch.
 const NESTED_ATTEMPT: Attempt = Attempt {
-    thread: ThreadKind::Own,
     is_prepared: false,
     may_yield: false,
     prefetched_bytes: 0,

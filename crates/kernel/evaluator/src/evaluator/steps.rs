@@ -12,7 +12,7 @@ use cirrus_kv::{Cost, Deferral, Properties, Savepoint, Transaction, describe};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Caller, Command, Reply, reply};
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_replication::{Attempt, Outcome, ThreadKind};
+use cirrus_replication::{Attempt, Outcome};
 
 use super::{ShardEvaluator, failure_reply, without_procedure};
 use crate::features::{databases_of, not_attached};
@@ -43,12 +43,12 @@ impl ShardEvaluator {
             feature.begin_run(command, transaction, attempt)?;
         }
         if self.brings_rights(command) {
-            return self.run_once(command, None, transaction, attempt.thread, start);
+            return self.run_once(command, None, transaction, start);
         }
 
-        let policy = self.required_policy(transaction, attempt.thread)?;
+        let policy = self.required_policy(transaction)?;
         let client = self.admit(command, properties.cost, &policy, transaction, attempt)?;
-        let mut evaluated = self.run_once(command, client, transaction, attempt.thread, start)?;
+        let mut evaluated = self.run_once(command, client, transaction, start)?;
 
         if !checks_own_writes(command)
             && let Err(failure) = self.accept_writes(command, &policy, transaction, start)
@@ -91,14 +91,15 @@ impl ShardEvaluator {
     fn required_policy(
         &self,
         transaction: &Transaction<'_>,
-        thread: ThreadKind,
     ) -> Result<Guard<Arc<Policy>>, Failure> {
-        let wait = match thread {
-            ThreadKind::Own => CATALOG_WAIT,
-            ThreadKind::Shared => Duration::ZERO,
+        let is_thread_shared = transaction.is_thread_shared();
+        let wait = if is_thread_shared {
+            Duration::ZERO
+        } else {
+            CATALOG_WAIT
         };
         match self.rights.for_command(transaction.head(), wait) {
-            Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
+            Err(failure) if failure.reason == Reason::NotReady && is_thread_shared => {
                 Err(transaction.defer(Deferral::OwnThread))
             }
             outcome => outcome,
@@ -122,7 +123,7 @@ impl ShardEvaluator {
             .check_quietly(policy, caller, |check| needs::of_command(command, check))?;
 
         let claim = Claim::of_command(command);
-        let is_measured = is_measured(cost, attempt.thread);
+        let is_measured = is_measured(cost, transaction);
         if is_measured && !is_exempt_from_debt(command, transaction, attempt) {
             self.shares.check_debt(claim)?;
         }
@@ -140,7 +141,6 @@ impl ShardEvaluator {
         command: &Command,
         client: Option<Client<'_>>,
         transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
         start: Savepoint,
     ) -> Outcome {
         let is_dry_run = matches!(&command.kind, Some(Kind::Call(request)) if request.dry_run);
@@ -151,9 +151,9 @@ impl ShardEvaluator {
         let outcome = match client {
             Some(client) if client.is_measured => {
                 let shares = self.shares.clone();
-                shares.measure(client.claim, || self.run(command, transaction, thread))
+                shares.measure(client.claim, || self.run(command, transaction))
             }
-            _ => self.run(command, transaction, thread),
+            _ => self.run(command, transaction),
         };
         // What the command has read is charged even if it fails.
         if let Some(client) = client
@@ -290,10 +290,10 @@ fn is_exempt_from_debt(command: &Command, transaction: &Transaction<'_>, attempt
 
 /// Whether a command is charged its processor time. The others are so brief that measuring would
 /// cost too much.
-fn is_measured(cost: Cost, thread: ThreadKind) -> bool {
+fn is_measured(cost: Cost, transaction: &Transaction<'_>) -> bool {
     match cost {
         Cost::Procedure | Cost::Sql => true,
-        Cost::Values(_) => thread == ThreadKind::Own,
+        Cost::Values(_) => !transaction.is_thread_shared(),
         Cost::Small | Cost::Long => false,
     }
 }
@@ -313,7 +313,6 @@ mod tests {
         let call = Command::own(Kind::Call(CallRequest::default()));
 
         let after_wait = Attempt {
-            thread: ThreadKind::Own,
             is_prepared: false,
             may_yield: true,
             prefetched_bytes: 0,

@@ -45,8 +45,6 @@ pub trait Evaluator: Send + 'static {
 /// The conditions under which a command is evaluated.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempt {
-    /// The calling thread.
-    pub thread: ThreadKind,
     /// Whether the command's [`Preparation`](cirrus_kv::Preparation) has just delivered its result.
     pub is_prepared: bool,
     /// Whether the command may ask for a preparation. If not, it holds its shard up for as long
@@ -58,7 +56,7 @@ pub struct Attempt {
 
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ThreadKind {
+pub(crate) enum ThreadKind {
     /// A runtime thread. A command that must wait for the disk, or needs more than a few
     /// milliseconds, moves to the shard's own.
     Shared,

@@ -147,9 +147,15 @@ impl<'v> Transaction<'v> {
         self.deferral.take()
     }
 
+    /// Whether other tasks wait for the calling thread, so that the command must be brief.
+    #[inline]
+    pub fn is_thread_shared(&self) -> bool {
+        self.scheduling.is_thread_shared()
+    }
+
     /// If other tasks wait for this thread, [defers](Self::defer) the command to its shard's own.
     pub fn require_own_thread(&self) -> Result<(), Failure> {
-        if self.scheduling.is_thread_shared() {
+        if self.is_thread_shared() {
             return Err(self.defer(Deferral::OwnThread));
         }
         Ok(())

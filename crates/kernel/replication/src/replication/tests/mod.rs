@@ -48,7 +48,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 use crate::node::Node;
 use crate::shard::Shard;
-use crate::shard::evaluator::{Attempt, Evaluated, Evaluator, Outcome, ThreadKind};
+use crate::shard::evaluator::{Attempt, Evaluated, Evaluator, Outcome};
 use crate::shard::mailbox::Executed;
 use crate::timing::Timing;
 use crate::transport::wire::MESSAGE_BYTES_MAX;
@@ -193,11 +193,11 @@ impl Evaluator for TestEvaluator {
         &mut self,
         command: &Arc<Command>,
         transaction: &mut Transaction<'_>,
-        Attempt { thread, .. }: Attempt,
+        _: Attempt,
     ) -> Outcome {
         if let Some(Kind::Put(request)) = &command.kind
             && request.key == SLOW
-            && thread == ThreadKind::Shared
+            && transaction.is_thread_shared()
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
             transaction.require_own_thread()?;
@@ -207,7 +207,7 @@ impl Evaluator for TestEvaluator {
             && [PANICS, PANICS_APART].iter().any(|key| request.key == key)
         {
             transaction.put(HALF_WRITTEN.into(), "x".into(), 0, 0)?;
-            assert_eq!(thread == ThreadKind::Shared, request.key == PANICS);
+            assert_eq!(transaction.is_thread_shared(), request.key == PANICS);
             panic!("as the test wants: a command");
         }
         if let Some(Kind::Put(request)) = &command.kind

@@ -61,7 +61,6 @@ pub(super) fn run_command(
         None => 0,
     };
     let attempt = Attempt {
-        thread: scheduling.thread,
         is_prepared: envelope.preparation.is_some(),
         may_yield: envelope.yields < YIELDS_MAX,
         prefetched_bytes,
