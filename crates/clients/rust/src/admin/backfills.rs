@@ -6,7 +6,7 @@ use cirrus_proto::v1::{
 };
 
 use super::Admin;
-use super::backups::{FOLLOW_RETRY, FOLLOW_TIMEOUT};
+use super::jobs::follow_job;
 use crate::ClientError;
 
 impl Admin<'_> {
@@ -38,29 +38,15 @@ impl Admin<'_> {
     pub async fn follow_backfill(
         self,
         backfill_id: u64,
-        mut progress: impl FnMut(&Backfill),
+        progress: impl FnMut(&Backfill),
     ) -> Result<Backfill, ClientError> {
-        let mut retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
-        loop {
-            match self.list_backfills().await {
-                Ok(backfills) => {
-                    let found = backfills.into_iter().find(|found| found.id == backfill_id);
-                    let backfill = found.ok_or_else(|| Backfill::unknown(backfill_id))?;
-                    if backfill.state() != BackfillState::Running {
-                        return Ok(backfill);
-                    }
-                    progress(&backfill);
-                    retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
-                }
-                Err(error) => {
-                    let is_permanent = error.failure.as_ref().is_some_and(|f| f.is_permanent());
-                    if is_permanent || !retries.can_retry() {
-                        return Err(error);
-                    }
-                }
-            }
-            retries.pause().await;
-        }
+        let look_up = || async move {
+            let mut backfills = self.list_backfills().await?.into_iter();
+            let found = backfills.find(|backfill| backfill.id == backfill_id);
+            found.ok_or_else(|| Backfill::unknown(backfill_id).into())
+        };
+        let is_running = |backfill: &Backfill| backfill.state() == BackfillState::Running;
+        follow_job(look_up, is_running, progress).await
     }
 
     /// Makes a stopped backfill call the users who have failed, and those whom it has not called

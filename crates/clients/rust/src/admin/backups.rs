@@ -1,8 +1,5 @@
 //! Backups and restores.
 
-use std::time::Duration;
-
-use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::{
     self, RestoreRequest, RestoreResponse, RestoreState, RestoreUsersRequest, RestoreUsersResponse,
     UserRestoreJob,
@@ -10,11 +7,8 @@ use cirrus_proto::v1::{
 use tonic::Code;
 
 use super::Admin;
+use super::jobs::{FOLLOW_RETRY, FOLLOW_TIMEOUT, follow_job};
 use crate::ClientError;
-
-/// How a client finds another node that reports on a job.
-pub(super) const FOLLOW_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(500));
-pub(super) const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Admin<'_> {
     /// Begins a backup. [`Admin::backup_status`] shows its progress.
@@ -131,29 +125,15 @@ impl Admin<'_> {
     pub async fn follow_user_restore(
         self,
         restore_id: u64,
-        mut progress: impl FnMut(&UserRestoreJob),
+        progress: impl FnMut(&UserRestoreJob),
     ) -> Result<UserRestoreJob, ClientError> {
-        let mut retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
-        loop {
-            match self.list_user_restores().await {
-                Ok(jobs) => {
-                    let job = jobs.into_iter().find(|job| job.restore_id == restore_id);
-                    let job = job.ok_or_else(|| UserRestoreJob::unknown(restore_id))?;
-                    if job.state() != RestoreState::Running {
-                        return Ok(job);
-                    }
-                    progress(&job);
-                    retries = FOLLOW_RETRY.start_for(FOLLOW_TIMEOUT);
-                }
-                Err(error) => {
-                    let is_permanent = error.failure.as_ref().is_some_and(|f| f.is_permanent());
-                    if is_permanent || !retries.can_retry() {
-                        return Err(error);
-                    }
-                }
-            }
-            retries.pause().await;
-        }
+        let look_up = || async move {
+            let mut jobs = self.list_user_restores().await?.into_iter();
+            let found = jobs.find(|job| job.restore_id == restore_id);
+            found.ok_or_else(|| UserRestoreJob::unknown(restore_id).into())
+        };
+        let is_running = |job: &UserRestoreJob| job.state() == RestoreState::Running;
+        follow_job(look_up, is_running, progress).await
     }
 
     /// Ends a restore of users. Those who are restored already stay so.

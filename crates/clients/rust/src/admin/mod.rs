@@ -9,15 +9,16 @@ mod backups;
 mod cluster;
 mod databases;
 mod debug;
+mod jobs;
 mod libraries;
 mod logs;
 mod projects;
 mod security;
 mod timers;
 
-use crate::raw::RawClient;
-
 pub use logs::{LogEvent, Logs};
+
+use crate::raw::RawClient;
 
 /// What [`Client::admin`](crate::Client::admin) returns. It uses that client's connections,
 /// credentials and timeout.
