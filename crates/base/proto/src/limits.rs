@@ -177,15 +177,12 @@ impl Limits {
     /// # Errors
     /// LIBRARY_TOO_LARGE.
     pub fn check_source(&self, field: &str, source: &[u8]) -> Result<(), Failure> {
-        if source.len() > self.library_bytes {
-            return Err(Failure::too_large(
-                Reason::LibraryTooLarge,
-                field,
-                source.len(),
-                self.library_bytes,
-            ));
-        }
-        Ok(())
+        Failure::check_size(
+            Reason::LibraryTooLarge,
+            field,
+            source.len(),
+            self.library_bytes,
+        )
     }
 }
 

@@ -310,14 +310,7 @@ impl<'s> Socket<'s> {
     /// Returns a buffer for a value, unless it is too large or there is no room for it.
     fn allocate_value(&mut self, bytes: usize) -> Result<Vec<u8>, Failure> {
         let limit = self.service.gateway.limits().value_bytes;
-        if bytes > limit {
-            return Err(Failure::too_large(
-                Reason::ValueTooLarge,
-                "value",
-                bytes,
-                limit,
-            ));
-        }
+        Failure::check_size(Reason::ValueTooLarge, "value", bytes, limit)?;
         self.reserve_for_request(bytes)?;
         Ok(vec![0; bytes])
     }

@@ -82,14 +82,12 @@ fn checked_ttl(ttl_ms: u64, limits: TtlLimits) -> Result<u64, Failure> {
 }
 
 fn issue(authority: &Authority, order: &Order<'_>) -> Result<IssuedCertificate, Failure> {
-    if order.public_key.len() > PUBLIC_KEY_BYTES_MAX {
-        return Err(Failure::too_large(
-            Reason::InvalidField,
-            "public_key",
-            order.public_key.len(),
-            PUBLIC_KEY_BYTES_MAX,
-        ));
-    }
+    Failure::check_size(
+        Reason::InvalidField,
+        "public_key",
+        order.public_key.len(),
+        PUBLIC_KEY_BYTES_MAX,
+    )?;
     authority
         .issue(order)
         .map_err(|error| Failure::invalid_field("certificate", error))

@@ -308,14 +308,12 @@ fn set_account(access: &mut StoredAccess, wanted: &SetAccount) -> Result<(), Fai
 }
 
 fn set_quota(access: &mut StoredAccess, quota: &Quota) -> Result<(), Failure> {
-    if quota.user.len() > USER_BYTES_MAX {
-        return Err(Failure::too_large(
-            Reason::InvalidField,
-            "user",
-            quota.user.len(),
-            USER_BYTES_MAX,
-        ));
-    }
+    Failure::check_size(
+        Reason::InvalidField,
+        "user",
+        quota.user.len(),
+        USER_BYTES_MAX,
+    )?;
     access.quotas.retain(|other| other.user != quota.user);
 
     // A quota without any limit only removes the earlier one.

@@ -57,14 +57,7 @@ pub(crate) fn change_backups(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     let bytes = command.encoded_len();
-    if bytes > CHANGE_BYTES_MAX {
-        return Err(Failure::too_large(
-            Reason::ValueTooLarge,
-            "backups",
-            bytes,
-            CHANGE_BYTES_MAX,
-        ));
-    }
+    Failure::check_size(Reason::ValueTooLarge, "backups", bytes, CHANGE_BYTES_MAX)?;
 
     let backups = command
         .backups

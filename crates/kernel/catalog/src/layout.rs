@@ -36,14 +36,7 @@ pub(crate) fn change_layout(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     let bytes = command.encoded_len();
-    if bytes > CHANGE_BYTES_MAX {
-        return Err(Failure::too_large(
-            Reason::ValueTooLarge,
-            "layout",
-            bytes,
-            CHANGE_BYTES_MAX,
-        ));
-    }
+    Failure::check_size(Reason::ValueTooLarge, "layout", bytes, CHANGE_BYTES_MAX)?;
 
     let mut layout = command
         .layout

@@ -62,15 +62,7 @@ impl KeyRange {
 pub fn check_bound(field: &str, bound: &[u8], limits: &Limits) -> Result<(), Failure> {
     // A scan may continue at the successor of the longest key, which is one byte longer.
     let limit_bytes = limits.key_bytes + 1;
-    if bound.len() > limit_bytes {
-        return Err(Failure::too_large(
-            Reason::KeyTooLarge,
-            field,
-            bound.len(),
-            limit_bytes,
-        ));
-    }
-    Ok(())
+    Failure::check_size(Reason::KeyTooLarge, field, bound.len(), limit_bytes)
 }
 
 /// Returns the longest prefix that all keys with `start <= key < end` have. An empty `end` stands

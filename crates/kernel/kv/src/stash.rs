@@ -11,10 +11,9 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 
 use crate::tables::database_keys::past;
+pub use crate::tables::stash_keys::USER;
 use crate::tables::stash_keys::{entries_prefix, entry_key, size_key};
 use crate::{Transaction, Visit, check_key};
-
-pub use crate::tables::stash_keys::USER;
 
 /// Number of bytes that each entry adds to the size of a stash, in addition to its key and value.
 const ENTRY_BYTES: usize = 64;
@@ -70,15 +69,12 @@ fn check_limits(key: &[u8], size_bytes: usize, limits: &Limits) -> Result<(), Fa
     if key.len() > limits.key_bytes {
         return check_key(key, limits);
     }
-    if size_bytes > limits.write_set_bytes {
-        return Err(Failure::too_large(
-            Reason::WriteSetTooLarge,
-            "stash",
-            size_bytes,
-            limits.write_set_bytes,
-        ));
-    }
-    Ok(())
+    Failure::check_size(
+        Reason::WriteSetTooLarge,
+        "stash",
+        size_bytes,
+        limits.write_set_bytes,
+    )
 }
 
 /// Returns the size of the stash, in bytes.

@@ -33,24 +33,13 @@ fn check_pair(pair: &Pair) -> Result<(), Failure> {
 
 pub(super) fn check_key_size(bytes: usize) -> Result<(), Failure> {
     let limit = Limits::DEFAULT.key_bytes;
-    if bytes > limit {
-        return Err(Failure::too_large(Reason::KeyTooLarge, "key", bytes, limit));
-    }
-    Ok(())
+    Failure::check_size(Reason::KeyTooLarge, "key", bytes, limit)
 }
 
 /// Checks the size of a value or of a collection's element. The failure calls it `name`.
 pub(super) fn check_value_size(name: &str, bytes: usize) -> Result<(), Failure> {
     let limit = Limits::DEFAULT.value_bytes;
-    if bytes > limit {
-        return Err(Failure::too_large(
-            Reason::ValueTooLarge,
-            name,
-            bytes,
-            limit,
-        ));
-    }
-    Ok(())
+    Failure::check_size(Reason::ValueTooLarge, name, bytes, limit)
 }
 
 fn check_database(database: &DatabaseFile) -> Result<(), Failure> {

@@ -144,15 +144,7 @@ async fn matching_names(
 
 fn check_size(bytes: usize, query: &RedisListTopics) -> Result<(), Failure> {
     let limit = query.bytes_max as usize;
-    if bytes > limit {
-        return Err(Failure::too_large(
-            Reason::ResultTooLarge,
-            "list of channels",
-            bytes,
-            limit,
-        ));
-    }
-    Ok(())
+    Failure::check_size(Reason::ResultTooLarge, "list of channels", bytes, limit)
 }
 
 /// Keeps a tenant among the listeners of a feed.

@@ -73,14 +73,12 @@ impl Transaction {
         self.entries += command.words.len();
 
         let limit = backend.limits().redis_request_bytes();
-        if self.sent_bytes > limit {
-            return Err(Failure::too_large(
-                Reason::WriteSetTooLarge,
-                "transaction",
-                self.sent_bytes,
-                limit,
-            ));
-        }
+        Failure::check_size(
+            Reason::WriteSetTooLarge,
+            "transaction",
+            self.sent_bytes,
+            limit,
+        )?;
 
         let held_bytes = self.sent_bytes + self.entries * ENTRY_BYTES;
         backend.reserve(&mut self.reservation, held_bytes)

@@ -148,9 +148,10 @@ fn check_statement(index: usize, statement: &Statement, limits: &SqlLimits) -> R
     let actual = statement.sql.len();
     let limit = limits.sql_bytes;
     if actual > limit {
+        let field = format!("statements[{index}].sql");
         return Err(Failure::too_large(
             Reason::SqlTooLarge,
-            &format!("statements[{index}].sql"),
+            &field,
             actual,
             limit,
         ));

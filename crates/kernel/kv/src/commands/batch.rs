@@ -254,15 +254,12 @@ impl ReturnedBytes {
         limits: &Limits,
     ) -> Result<(), Failure> {
         self.0 += read.map_or(0, |read| read.value.len());
-        if self.0 > limits.call_reply_bytes {
-            return Err(Failure::too_large(
-                Reason::ResultTooLarge,
-                "the size of the returned values",
-                self.0,
-                limits.call_reply_bytes,
-            ));
-        }
-        Ok(())
+        Failure::check_size(
+            Reason::ResultTooLarge,
+            "the size of the returned values",
+            self.0,
+            limits.call_reply_bytes,
+        )
     }
 }
 

@@ -88,15 +88,7 @@ impl Description for RedisExecute {
             RedisRoute::Large => limits.redis_request_bytes() + limits.write_set_bytes,
             _ => 2 * limits.write_set_bytes,
         };
-        if actual > limit {
-            return Err(Failure::too_large(
-                Reason::WriteSetTooLarge,
-                "request",
-                actual,
-                limit,
-            ));
-        }
-        Ok(())
+        Failure::check_size(Reason::WriteSetTooLarge, "request", actual, limit)
     }
 
     /// The other keys are checked while the commands run.

@@ -8,39 +8,25 @@ pub fn check_key(key: &[u8], limits: &Limits) -> Result<(), Failure> {
     if key.is_empty() {
         return Err(Failure::new(Reason::KeyEmpty, "key is empty").with("field", "key"));
     }
-    if key.len() > limits.key_bytes {
-        return Err(Failure::too_large(
-            Reason::KeyTooLarge,
-            "key",
-            key.len(),
-            limits.key_bytes,
-        ));
-    }
-    Ok(())
+    Failure::check_size(Reason::KeyTooLarge, "key", key.len(), limits.key_bytes)
 }
 
 pub(crate) fn check_value(value: &[u8], limits: &Limits) -> Result<(), Failure> {
-    if value.len() > limits.value_bytes {
-        return Err(Failure::too_large(
-            Reason::ValueTooLarge,
-            "value",
-            value.len(),
-            limits.value_bytes,
-        ));
-    }
-    Ok(())
+    Failure::check_size(
+        Reason::ValueTooLarge,
+        "value",
+        value.len(),
+        limits.value_bytes,
+    )
 }
 
 pub(crate) fn check_write_set(bytes: usize, limits: &Limits) -> Result<(), Failure> {
-    if bytes > limits.write_set_bytes {
-        return Err(Failure::too_large(
-            Reason::WriteSetTooLarge,
-            "write set",
-            bytes,
-            limits.write_set_bytes,
-        ));
-    }
-    Ok(())
+    Failure::check_size(
+        Reason::WriteSetTooLarge,
+        "write set",
+        bytes,
+        limits.write_set_bytes,
+    )
 }
 
 /// Checks that the elements of a request's field are together no larger than a write set. Fails

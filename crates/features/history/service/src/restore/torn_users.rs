@@ -99,14 +99,12 @@ impl TornUsers {
                 continue;
             }
             self.bytes += user.len() + NAME_OVERHEAD_BYTES;
-            if self.bytes > NAMES_BYTES_MAX {
-                return Err(Failure::too_large(
-                    Reason::ResultTooLarge,
-                    "the list of users with partly restored transactions",
-                    self.bytes,
-                    NAMES_BYTES_MAX,
-                ));
-            }
+            Failure::check_size(
+                Reason::ResultTooLarge,
+                "the list of users with partly restored transactions",
+                self.bytes,
+                NAMES_BYTES_MAX,
+            )?;
             self.users.insert(user);
         }
         Ok(())

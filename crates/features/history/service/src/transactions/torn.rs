@@ -290,15 +290,12 @@ impl Comparison {
         parts.written.append(&mut written);
 
         self.bytes += name_bytes + record.procedure.len() + ENTRY_BYTES;
-        if self.bytes > COMPARED_BYTES_MAX {
-            return Err(Failure::too_large(
-                Reason::ResultTooLarge,
-                "the list of transactions to check for lost writes",
-                self.bytes,
-                COMPARED_BYTES_MAX,
-            ));
-        }
-        Ok(())
+        Failure::check_size(
+            Reason::ResultTooLarge,
+            "the list of transactions to check for lost writes",
+            self.bytes,
+            COMPARED_BYTES_MAX,
+        )
     }
 
     /// Returns a page of the transactions that have both kept and lost a part, the oldest first.

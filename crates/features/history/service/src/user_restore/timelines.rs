@@ -403,14 +403,11 @@ impl Timelines {
     /// Counts more memory as held, and fails if that exceeds the limit.
     fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
         self.bytes += bytes;
-        if self.bytes > BYTES_MAX {
-            return Err(Failure::too_large(
-                Reason::ResultTooLarge,
-                "the list of the transactions since the requested time",
-                self.bytes,
-                BYTES_MAX,
-            ));
-        }
-        Ok(())
+        Failure::check_size(
+            Reason::ResultTooLarge,
+            "the list of the transactions since the requested time",
+            self.bytes,
+            BYTES_MAX,
+        )
     }
 }

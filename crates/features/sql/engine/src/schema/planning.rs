@@ -459,15 +459,7 @@ fn check_fields(
 }
 
 pub(super) fn check_size(field: &str, sql: &str, limits: &SqlLimits) -> Result<(), Failure> {
-    if sql.len() > limits.sql_bytes {
-        return Err(Failure::too_large(
-            Reason::SqlTooLarge,
-            field,
-            sql.len(),
-            limits.sql_bytes,
-        ));
-    }
-    Ok(())
+    Failure::check_size(Reason::SqlTooLarge, field, sql.len(), limits.sql_bytes)
 }
 
 /// Checks that the `next` migrations begin with those of the version before. Some databases have

@@ -855,15 +855,12 @@ fn parameter_numbers(statement: &rusqlite::Statement<'_>, name: &str) -> Vec<usi
 
 /// Refuses a CREATE VIRTUAL TABLE whose text is longer than [`VIRTUAL_TABLE_BYTES_MAX`].
 pub(crate) fn check_virtual_table_size(sql_bytes: usize) -> Result<(), Failure> {
-    if sql_bytes > VIRTUAL_TABLE_BYTES_MAX {
-        return Err(Failure::too_large(
-            Reason::SqlTooLarge,
-            "CREATE VIRTUAL TABLE",
-            sql_bytes,
-            VIRTUAL_TABLE_BYTES_MAX,
-        ));
-    }
-    Ok(())
+    Failure::check_size(
+        Reason::SqlTooLarge,
+        "CREATE VIRTUAL TABLE",
+        sql_bytes,
+        VIRTUAL_TABLE_BYTES_MAX,
+    )
 }
 
 /// Refuses two columns with the same name, since a caller that finds columns by name would lose one

@@ -152,14 +152,7 @@ impl Import {
         let actual = file.len();
         // The conversion drops the free pages, and checks the size of the rest.
         let limit = limits.file_bytes();
-        if actual > limit {
-            return Err(Failure::too_large(
-                Reason::DatabaseTooLarge,
-                "file",
-                actual,
-                limit,
-            ));
-        }
+        Failure::check_size(Reason::DatabaseTooLarge, "file", actual, limit)?;
 
         let file = without_excess(file);
         let original_page_bytes = check_header(file)?;

@@ -528,14 +528,12 @@ impl<'r> Stream<'r> {
         };
 
         self.used_text_bytes += sql.len();
-        if self.used_text_bytes > USED_BYTES_MAX {
-            return Err(Failure::too_large(
-                Reason::SqlTooLarge,
-                "the total size of this request's SQL texts",
-                self.used_text_bytes,
-                USED_BYTES_MAX,
-            ));
-        }
+        Failure::check_size(
+            Reason::SqlTooLarge,
+            "the total size of this request's SQL texts",
+            self.used_text_bytes,
+            USED_BYTES_MAX,
+        )?;
         Ok(sql.clone())
     }
 
@@ -558,14 +556,12 @@ impl<'r> Stream<'r> {
 
         let stored_bytes: usize = stored_texts.values().map(String::len).sum();
         let total_bytes = stored_bytes + sql.len();
-        if total_bytes > STORED_BYTES_MAX {
-            return Err(Failure::too_large(
-                Reason::SqlTooLarge,
-                "the total size of the stored SQL texts",
-                total_bytes,
-                STORED_BYTES_MAX,
-            ));
-        }
+        Failure::check_size(
+            Reason::SqlTooLarge,
+            "the total size of the stored SQL texts",
+            total_bytes,
+            STORED_BYTES_MAX,
+        )?;
 
         stored_texts.insert(id, sql);
         Ok(())

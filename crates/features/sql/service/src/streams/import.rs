@@ -125,14 +125,7 @@ async fn receive_file(
     let mut file = Vec::new();
     loop {
         let bytes = file.len() + chunk.len();
-        if bytes > bytes_max {
-            return Err(Failure::too_large(
-                Reason::DatabaseTooLarge,
-                "file",
-                bytes,
-                bytes_max,
-            ));
-        }
+        Failure::check_size(Reason::DatabaseTooLarge, "file", bytes, bytes_max)?;
         file.extend_from_slice(&chunk);
 
         // Like any body, the file must keep arriving at a minimum rate.

@@ -309,15 +309,12 @@ impl<'v> Transaction<'v> {
 
         let write_set_bytes = self.limits.write_set_bytes;
         let limit_bytes = write_set_bytes.saturating_mul(READ_PER_WRITTEN_BYTE);
-        if read_bytes > limit_bytes {
-            return Err(Failure::too_large(
-                Reason::ResultTooLarge,
-                "the data that the request reads",
-                read_bytes,
-                limit_bytes,
-            ));
-        }
-        Ok(())
+        Failure::check_size(
+            Reason::ResultTooLarge,
+            "the data that the request reads",
+            read_bytes,
+            limit_bytes,
+        )
     }
 
     /// Makes later calls in this shard wait until their node's replica of the catalog has applied
