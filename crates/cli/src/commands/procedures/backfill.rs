@@ -11,11 +11,11 @@ use cirrus_proto::json::array;
 use cirrus_proto::json_object;
 use serde_json::Value;
 
-use super::call::json_values;
+use super::call::call_arguments;
 use crate::arguments::{BackfillArgs, Format, Global};
 use crate::commands::backup::LINE_INTERVAL;
 use crate::failure::{CommandError, Outcome, success_if};
-use crate::output::{self, argument_bytes, on_one_line, shell_cell};
+use crate::output::{self, on_one_line, shell_cell};
 
 /// A person at a terminal sees the progress more often than a log does.
 const TERMINAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,12 +56,8 @@ async fn start_request(
         ..StartBackfillRequest::default()
     };
 
-    let call_arguments = arguments.args.into_iter().map(argument_bytes);
-    if arguments.json {
-        request.values = json_values(global, &request.procedure, call_arguments).await?;
-    } else {
-        request.args = call_arguments.collect();
-    }
+    (request.args, request.values) =
+        call_arguments(global, &request.procedure, arguments.args, arguments.json).await?;
     Ok(request)
 }
 

@@ -4,6 +4,7 @@
 //! numbers. A failed call's trace comes in a normal response (`failure_in_response`): a status
 //! travels in HTTP/2's trailers, which clients limit to a few kilobytes.
 
+use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
 
@@ -147,12 +148,8 @@ async fn request(global: &Global, arguments: CallArguments) -> Result<CallReques
         ..Default::default()
     };
 
-    let call_arguments = arguments.args.into_iter().map(argument_bytes);
-    if arguments.json {
-        request.values = json_values(global, &request.procedure, call_arguments).await?;
-    } else {
-        request.args = call_arguments.collect();
-    }
+    (request.args, request.values) =
+        call_arguments(global, &request.procedure, arguments.args, arguments.json).await?;
     Ok(request)
 }
 
@@ -177,18 +174,26 @@ async fn declaration_of(
     Ok(declarations.find(|declaration| declaration.name == name.function))
 }
 
-/// Converts the arguments of `--json` for a procedure; see [`parse_json`].
-pub(super) async fn json_values(
+/// Converts a procedure's arguments to the fields `args` and `values` of a request. Only one of
+/// them is filled: the second with `--json`; see [`parse_json`].
+pub(super) async fn call_arguments(
     global: &Global,
     procedure: &str,
-    arguments: impl Iterator<Item = Bytes>,
-) -> Result<Vec<LuaValue>, CommandError> {
+    arguments: Vec<OsString>,
+    is_json: bool,
+) -> Result<(Vec<Bytes>, Vec<LuaValue>), CommandError> {
+    let arguments = arguments.into_iter().map(argument_bytes);
+    if !is_json {
+        return Ok((arguments.collect(), Vec::new()));
+    }
+
     let parsed = parse_json(arguments)?;
     let mut declaration = None;
     if parsed.iter().any(JsonArgument::needs_declaration) {
         declaration = declaration_of(global, procedure).await?;
     }
-    resolve_arguments(parsed, declaration.as_ref()).map_err(CommandError::local)
+    let values = resolve_arguments(parsed, declaration.as_ref()).map_err(CommandError::local)?;
+    Ok((Vec::new(), values))
 }
 
 /// Parses each argument as JSON. An argument that is not JSON is used as a string.

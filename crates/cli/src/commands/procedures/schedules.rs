@@ -13,7 +13,7 @@ use cirrus_proto::{counted, json_object};
 use humantime::format_duration;
 use serde_json::{Value, json};
 
-use super::call::{failure_object, json_values};
+use super::call::{call_arguments, failure_object};
 use crate::arguments::{Format, Global, ScheduleArguments};
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, argument_bytes, cell};
@@ -67,12 +67,8 @@ async fn request(
         ..Default::default()
     };
 
-    let call_arguments = arguments.args.into_iter().map(argument_bytes);
-    if arguments.json {
-        request.values = json_values(global, &request.procedure, call_arguments).await?;
-    } else {
-        request.args = call_arguments.collect();
-    }
+    (request.args, request.values) =
+        call_arguments(global, &request.procedure, arguments.args, arguments.json).await?;
     Ok(request)
 }
 
@@ -270,10 +266,9 @@ fn run_object(run: &ScheduleRun) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use cirrus_client::v1::LuaValue;
+    use cirrus_client::v1::{Failure, LuaValue};
 
     use super::*;
-    use cirrus_client::v1::Failure;
 
     fn status(progress: Option<ScheduleProgress>) -> ScheduleStatus {
         let schedule = Schedule {
