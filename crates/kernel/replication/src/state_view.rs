@@ -99,7 +99,7 @@ impl View for StateView<'_> {
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+        visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         scan_opened(self.0.cipher(), table, visit, |visit| {
             self.0.scan(direction, table, start, end, visit)
@@ -160,7 +160,7 @@ impl View for MemoryView<'_> {
         _: Table,
         _: &[u8],
         _: Option<&[u8]>,
-        _: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+        _: Visit<'_>,
     ) -> Result<(), ViewError> {
         self.fail_for_disk()
     }
@@ -333,7 +333,7 @@ impl View for SnapshotView<'_> {
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+        visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         scan_opened(self.state.cipher(), table, visit, |visit| {
             self.snapshot.scan(direction, table, start, end, visit)
