@@ -502,17 +502,13 @@ impl CallRunner {
         let cpu = self.runtime.cpu_of_last_call();
 
         // A run that will be repeated does not count as a call that has ended.
-        if transaction.needs_own_thread() {
-            permit.give_up(cpu, began + took);
-            return Err(self.move_to_own_thread(request, transaction));
-        }
         if transaction.is_discarded() {
             permit.give_up(cpu, began + took);
             // A killed call does not run again.
-            if let Err(failure) = &outcome
-                && failure.reason == Reason::CallKilled
-            {
+            if outcome.as_ref().is_err_and(Failure::is_kill) {
                 self.count_call(request, callee, &outcome, took, transaction);
+            } else if transaction.needs_own_thread() {
+                return Err(self.move_to_own_thread(request, transaction));
             } else if transaction.scheduling().needs_prefetch() {
                 self.note_cold(&request.procedure);
                 return Err(Failure::deferred());

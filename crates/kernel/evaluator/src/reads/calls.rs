@@ -287,8 +287,10 @@ impl ReadCall {
         let view = BriefView::new(shard.state());
         let outcome = self.run(reader, &view, Some(&view));
 
-        // Whatever the outcome is, it may rest on a read that was given up.
-        let must_move = view.has_given_up() || outcome.as_ref().is_err_and(Failure::is_deferred);
+        let must_move = match &outcome {
+            Ok(_) => false,
+            Err(failure) => failure.is_deferred() || view.has_given_up(),
+        };
         (!must_move).then_some(outcome)
     }
 
@@ -350,7 +352,8 @@ impl ReadCall {
         let supervised = || self.quarantine.run_with(&suspect, reader, call);
         let outcome = self.shares.measure(claim, supervised)?;
 
-        if transaction.needs_own_thread() {
+        // The outcome may rest on a read that was given up. But a killed call must not run again.
+        if transaction.needs_own_thread() && !outcome.as_ref().is_err_and(Failure::is_kill) {
             return Err(Failure::deferred());
         }
 
@@ -378,10 +381,8 @@ fn conclude(
     transaction: &Transaction<'_>,
     seed: Seed,
 ) -> Timed<Result<ReadOutcome, Failure>> {
-    let reason = answer.as_ref().err().map(|failure| failure.reason);
-
     // A call that was killed must not run again.
-    if transaction.is_discarded() && reason != Some(Reason::CallKilled) {
+    if transaction.is_discarded() && !answer.as_ref().is_err_and(Failure::is_kill) {
         let missed = match isolation.take_interruption() {
             Some(Interruption::Incomplete(needs)) => needs.into_reads(),
             Some(Interruption::Blocked(_)) | None => Vec::new(),
@@ -393,7 +394,9 @@ fn conclude(
     }
 
     // A final failure does not depend on what the call has read.
-    let has_failed_finally = reason.is_some_and(is_final);
+    let has_failed_finally = answer
+        .as_ref()
+        .is_err_and(|failure| is_final(failure.reason));
     Timed {
         answer: answer.map(ReadOutcome::from),
         relies_on_clock: !has_failed_finally && transaction.relies_on_clock(),
