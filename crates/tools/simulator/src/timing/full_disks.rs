@@ -11,8 +11,10 @@ use super::cluster::{Cluster, NODES};
 use crate::progress::PATIENCE;
 use crate::time;
 
-pub(super) const ENTRIES_PER_FLUSH: u64 = 20;
-const KEY_COUNT: u64 = 3 * ENTRIES_PER_FLUSH;
+/// Each replica must be due for a flush at once. A follower that has noticed its full disk takes no
+/// more entries, and so would never reach a higher number.
+pub(super) const ENTRIES_PER_FLUSH: u64 = 1;
+const KEY_COUNT: u64 = 60;
 /// Longer than the attempts that a group gets after any other failure.
 const FULL_TIME: Duration = Duration::from_secs(30);
 /// Covers the pause between two attempts to restart a group, and an election.
