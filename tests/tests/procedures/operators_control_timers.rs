@@ -3,6 +3,7 @@
 
 use anyhow::{Result, ensure};
 use cirrus_client::Client;
+use cirrus_client::v1::JobState;
 use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::internal::v1::control_timers::Change;
 use cirrus_proto::internal::v1::node_client::NodeClient;
@@ -258,7 +259,14 @@ async fn what_a_cancelled_drop_has_held_back_runs() -> TestResult {
     assert_eq!(listed["jobs"][0]["id"], "stalled", "{listed}");
     assert_eq!(listed["jobs"][0]["selects"], "all", "{listed}");
     let cancel = ["proc", "timers", "cancel", "--job", "stalled"];
+    let running = client.admin().find_job("timers-stalled").await?;
+    assert_eq!(running.map(|job| job.state()), Some(JobState::Running));
     assert_eq!(cirrus.json(&cancel).await?["changed_at_most"], 0);
+
+    let followed = cirrus.run(&["jobs", "follow", "timers-stalled"]).await?;
+    assert_eq!(followed.code, 1, "{followed:?}");
+    assert!(followed.errors.contains("cancelled"), "{followed:?}");
+    assert_eq!(client.admin().list_jobs().await?.jobs, []);
 
     let Err(error) = client.admin().change_matching_timers(job).await else {
         panic!("the cancelled drop has reported a success");

@@ -12,6 +12,11 @@ impl Job {
             ..Job::default()
         }
     }
+
+    /// Whether the job is done or cancelled. A failed job still waits for an operator.
+    pub fn has_ended(&self) -> bool {
+        matches!(self.state(), JobState::Done | JobState::Cancelled)
+    }
 }
 
 impl JobState {

@@ -9,7 +9,7 @@ use cirrus_client::v1::{
     RestoreStatus, SqlChangeRolloutRequest, SqlRolloutState, UserRestoreJob,
 };
 use cirrus_proto::json::array;
-use cirrus_proto::{Failure, json_object};
+use cirrus_proto::json_object;
 use serde_json::{Value, json};
 
 use super::backup::{create, restore};
@@ -39,16 +39,6 @@ fn object_of(job: &Job) -> Value {
     })
 }
 
-/// Returns the job with a name; `None` if it is certain that there is none.
-async fn look_up(client: &Client, name: &str) -> Result<Option<Job>, CommandError> {
-    let listing = client.admin().list_jobs().await?;
-    let job = listing.jobs.into_iter().find(|job| job.name == name);
-    match listing.failures.into_iter().next() {
-        Some(failure) if job.is_none() => Err(Failure::from(failure).into()),
-        _ => Ok(job),
-    }
-}
-
 /// Prints the jobs. The exit status is 1 if some may be missing.
 fn print_list(global: &Global, listing: &ListJobsResponse) -> Outcome {
     let mut table = output::table(["JOB", "STATE", "PROGRESS", "PROBLEM"]);
@@ -72,14 +62,16 @@ fn print_list(global: &Global, listing: &ListJobsResponse) -> Outcome {
 }
 
 async fn find(client: &Client, name: &str) -> Result<Job, CommandError> {
-    let job = look_up(client, name).await?;
-    job.ok_or_else(|| {
-        let name = on_one_line(name);
-        CommandError::local(format!("{name} is not running: see `cirrus jobs`"))
-    })
+    let job = client.admin().find_job(name).await?;
+    job.ok_or_else(|| not_running(name))
 }
 
-/// Waits for a job. The exit status is not 0 if it fails or is paused.
+fn not_running(name: &str) -> CommandError {
+    let name = on_one_line(name);
+    CommandError::local(format!("{name} is not running: see `cirrus jobs`"))
+}
+
+/// Waits for a job. The exit status is 0 only if it has done all its work.
 async fn follow(global: &Global, client: &Client, name: &str) -> Outcome {
     // The cluster remembers its latest restores and backfills, so these also work after the end.
     if let Some(backfill_id) = Backfill::id_of(name) {
@@ -103,7 +95,18 @@ async fn follow(global: &Global, client: &Client, name: &str) -> Outcome {
         return create::wait_and_describe(global, client, &begun).await;
     }
 
-    let has_ended = wait_while_running(global, client, name).await?;
+    let mut shown = String::new();
+    let mut show = |job: &Job| {
+        let line = format!("{}, {}. {}", job.state().name(), job.progress, job.problem);
+        if line != shown && global.output == Format::Table {
+            output::explain(on_one_line(line.trim_end()));
+            shown = line;
+        }
+    };
+    let last = client.admin().follow_job(name, &mut show).await?;
+    last.iter().for_each(show);
+
+    let has_ended = last.is_some_and(|job| job.state() == JobState::Done);
     let verdict = if has_ended {
         "has ended"
     } else {
@@ -115,41 +118,13 @@ async fn follow(global: &Global, client: &Client, name: &str) -> Outcome {
     Ok(success_if(has_ended))
 }
 
-/// Prints each change of a job's progress. Returns whether the job has ended, and not only stopped
-/// running.
-async fn wait_while_running(
-    global: &Global,
-    client: &Client,
-    name: &str,
-) -> Result<bool, CommandError> {
-    let mut shown = String::new();
-    while let Some(job) = look_up(client, name).await? {
-        let line = format!("{}, {}. {}", job.state().name(), job.progress, job.problem);
-        if line != shown && global.output == Format::Table {
-            output::explain(on_one_line(line.trim_end()));
-            shown = line;
-        }
-        if job.state() != JobState::Running {
-            return Ok(false);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Ok(true)
-}
-
 async fn cancel(global: &Global, client: &Client, name: &str) -> Outcome {
     let admin = client.admin();
-    // A restore of users that has ended says how it has.
-    let job = match UserRestoreJob::restore_id_of(name) {
-        Some(number) => Job {
-            number,
-            kind: JobKind::UserRestore.into(),
-            ..Job::default()
-        },
-        None => find(client, name).await?,
-    };
+    let job = find(client, name).await?;
     let text = match job.kind() {
+        // If it has ended, this says how.
         JobKind::UserRestore => user_jobs::cancel(client, job.number).await?,
+        _ if job.has_ended() => return Err(not_running(name)),
         JobKind::Restore => {
             cancel_restore(client, job.number).await?;
             "The restore is undone, and the cluster serves again.".to_owned()

@@ -8,6 +8,7 @@ mod runner;
 
 use std::sync::Arc;
 
+use cirrus_auth::Action;
 use cirrus_control_plane::jobs::Jobs;
 use cirrus_gateway::Gateway;
 use cirrus_platform::tasks::Tasks;
@@ -19,7 +20,7 @@ use self::runner::Backfills;
 pub fn start(path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
     let backfills = Arc::new(Backfills { path: path.clone() });
     jobs.run(&backfills, tasks);
-    jobs.show(&backfills);
+    jobs.show(&backfills, Action::Upload, &["backfill-"]);
 }
 
 /// Registers the methods that start, list and change backfills.

@@ -1,6 +1,5 @@
 //! Shows backfills in the list of jobs.
 
-use cirrus_auth::Action;
 use cirrus_control_plane::jobs::JobList;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{
@@ -12,10 +11,6 @@ use tokio::time::Instant;
 use crate::runner::Backfills;
 
 impl JobList for Backfills {
-    fn right(&self) -> Action {
-        Action::Upload
-    }
-
     fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
         Box::pin(async move {
             let request = ListBackfillsRequest::default();
@@ -25,21 +20,22 @@ impl JobList for Backfills {
                 .ask_catalog(request.into(), deadline)
                 .await?;
             let backfills = ListBackfillsResponse::try_from(answer)?.backfills;
-            Ok(backfills.iter().filter_map(job_of).collect())
+            Ok(backfills.iter().map(job_of).collect())
         })
     }
 }
 
-fn job_of(backfill: &Backfill) -> Option<Job> {
+fn job_of(backfill: &Backfill) -> Job {
     let state = match backfill.state() {
         BackfillState::Running => JobState::Running,
         BackfillState::Stopped => JobState::Failed,
-        _ => return None,
+        BackfillState::Done => JobState::Done,
+        BackfillState::Cancelled | BackfillState::Unspecified => JobState::Cancelled,
     };
-    Some(Job {
+    Job {
         progress: format!("{}: {}", backfill.procedure, backfill.progress_text()),
         problem: backfill.problem_text(),
         number: backfill.id,
         ..Job::new(Backfill::name_of(backfill.id), JobKind::Backfill, state)
-    })
+    }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use cirrus_auth::Action;
 use cirrus_catalog::Committed;
 use cirrus_catalog::timer_controls::TimerControls;
 use cirrus_control_plane::jobs::{JobList, JobWorker, NextStep};
@@ -12,9 +11,7 @@ use cirrus_platform::tasks::Cadence;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredTimerJob;
 use cirrus_proto::internal::v1::control_timers::Change;
-use cirrus_proto::v1::{
-    Job, JobKind, JobState, ListTimerJobsRequest, ListTimerJobsResponse, TimerJob,
-};
+use cirrus_proto::v1::{Job, JobKind, JobState};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -77,31 +74,27 @@ impl JobWorker for Timers {
 }
 
 impl JobList for Timers {
-    fn right(&self) -> Action {
-        Action::Upload
-    }
-
-    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
-        Box::pin(async move {
-            let request = ListTimerJobsRequest {};
-            let answer = self
-                .path
-                .router
-                .ask_catalog(request.into(), deadline)
-                .await?;
-            let jobs = ListTimerJobsResponse::try_from(answer)?.jobs;
-            Ok(jobs.into_iter().map(job_of).collect())
+    fn list(&self, _: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async {
+            let controls = self.path.cluster.timer_controls()?;
+            Ok(controls.jobs.iter().map(job_of).collect())
         })
     }
 }
 
-fn job_of(job: TimerJob) -> Job {
-    let job_id = job.request.unwrap_or_default().job_id;
+fn job_of(job: &StoredTimerJob) -> Job {
+    let state = if job.is_cancelled {
+        JobState::Cancelled
+    } else if job.is_done {
+        JobState::Done
+    } else {
+        JobState::Running
+    };
+    let job_id = job.request.clone().unwrap_or_default().job_id;
     let name = format!("timers-{job_id}");
-    let changed = job.progress.unwrap_or_default().changed;
     Job {
-        progress: format!("{changed} timers and messages changed"),
+        progress: format!("{} timers and messages changed", job.changed),
         subject: job_id,
-        ..Job::new(name, JobKind::Timers, JobState::Running)
+        ..Job::new(name, JobKind::Timers, state)
     }
 }

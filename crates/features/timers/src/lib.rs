@@ -15,6 +15,7 @@ mod worker;
 
 use std::sync::Arc;
 
+use cirrus_auth::Action;
 use cirrus_control_plane::jobs::Jobs;
 use cirrus_gateway::Gateway;
 use cirrus_platform::tasks::Tasks;
@@ -29,7 +30,7 @@ impl Timers {
     pub fn start(self: &Arc<Self>, path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
         tasks.start(TimerRunner::new(path));
         jobs.run(self, tasks);
-        jobs.show(self);
+        jobs.show(self, Action::Upload, &["timers-"]);
     }
 
     /// Registers the methods about timers and messages.

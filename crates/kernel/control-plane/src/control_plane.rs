@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cirrus_auth::Action;
 use cirrus_gateway::MethodMetrics;
 use cirrus_platform::Disk;
 use cirrus_platform::tasks::Tasks;
@@ -177,7 +178,7 @@ impl ControlPlane {
         self.membership.resume(identity).await?;
         self.watcher.refresh_at_start().await?;
 
-        self.jobs.show(&self.placement);
+        self.jobs.show(&self.placement, Action::Cluster, &["moves"]);
         self.membership.start();
         self.creator.start(wanted_replicas, tasks);
         self.watcher.start(tasks);

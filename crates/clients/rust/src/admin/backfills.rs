@@ -6,7 +6,7 @@ use cirrus_proto::v1::{
 };
 
 use super::Admin;
-use super::jobs::follow_job;
+use super::jobs::follow;
 use crate::ClientError;
 
 impl Admin<'_> {
@@ -46,7 +46,7 @@ impl Admin<'_> {
             found.ok_or_else(|| Backfill::unknown(backfill_id).into())
         };
         let is_running = |backfill: &Backfill| backfill.state() == BackfillState::Running;
-        follow_job(look_up, is_running, progress).await
+        follow(look_up, is_running, progress).await
     }
 
     /// Makes a stopped backfill call the users who have failed, and those whom it has not called

@@ -7,7 +7,7 @@ use cirrus_proto::v1::{
 use tonic::Code;
 
 use super::Admin;
-use super::jobs::{FOLLOW_RETRY, FOLLOW_TIMEOUT, follow_job};
+use super::jobs::{FOLLOW_RETRY, FOLLOW_TIMEOUT, follow};
 use crate::ClientError;
 
 impl Admin<'_> {
@@ -133,7 +133,7 @@ impl Admin<'_> {
             found.ok_or_else(|| UserRestoreJob::unknown(restore_id).into())
         };
         let is_running = |job: &UserRestoreJob| job.state() == RestoreState::Running;
-        follow_job(look_up, is_running, progress).await
+        follow(look_up, is_running, progress).await
     }
 
     /// Ends a restore of users. Those who are restored already stay so.

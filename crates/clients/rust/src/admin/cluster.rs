@@ -112,11 +112,6 @@ impl Admin<'_> {
         self.raw.send(v1::ListEventsRequest {}).await
     }
 
-    /// Returns the background jobs that have not ended, and why some kinds may be missing.
-    pub async fn list_jobs(self) -> Result<v1::ListJobsResponse, ClientError> {
-        self.raw.send(v1::ListJobsRequest {}).await
-    }
-
     /// Returns the kept versions of the cluster's settings.
     pub async fn get_settings(self) -> Result<v1::GetSettingsResponse, ClientError> {
         self.raw.send(v1::GetSettingsRequest {}).await

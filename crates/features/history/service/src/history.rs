@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_archive::Stores;
+use cirrus_auth::Action;
 use cirrus_control_plane::jobs::Jobs;
 use cirrus_control_plane::{
     ControlPlane, Reconciliation, Recovery, RecoveryPeers, RestoreLock, SecurityRecovery,
@@ -105,7 +106,11 @@ impl History {
         ));
         jobs.run(&self.cluster_restore, tasks);
         jobs.run(&self.user_restore, tasks);
-        jobs.show(&self.backups);
-        jobs.show(&self.user_restore);
+        jobs.show(
+            &self.backups,
+            Action::Backup,
+            &["backup-", "single-backup-", "restore-"],
+        );
+        jobs.show(&self.user_restore, Action::Backup, &["restore-user-"]);
     }
 }

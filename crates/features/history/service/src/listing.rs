@@ -1,6 +1,5 @@
 //! Shows backups and restores in the list of jobs.
 
-use cirrus_auth::Action;
 use cirrus_control_plane::jobs::JobList;
 use cirrus_proto::v1::{
     BackupTargetStatus, GetBackupStatusRequest, Job, JobKind, JobState, ListUserRestoresRequest,
@@ -14,10 +13,6 @@ use crate::backup::requests::Backups;
 use crate::user_restore::UserRestore;
 
 impl JobList for Backups {
-    fn right(&self) -> Action {
-        Action::Backup
-    }
-
     fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
         Box::pin(async move {
             let status = self
@@ -30,18 +25,10 @@ impl JobList for Backups {
 }
 
 impl JobList for UserRestore {
-    fn right(&self) -> Action {
-        Action::Backup
-    }
-
     fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
         Box::pin(async move {
             let listed = UserRestore::list(self, ListUserRestoresRequest {}, deadline).await?;
-            Ok(listed
-                .jobs
-                .into_iter()
-                .filter_map(job_of_user_restore)
-                .collect())
+            Ok(listed.jobs.into_iter().map(job_of_user_restore).collect())
         })
     }
 }
@@ -67,11 +54,7 @@ fn job_of_backup(target: BackupTargetStatus) -> Option<Job> {
 }
 
 fn job_of_restore(status: RestoreStatus) -> Job {
-    let state = match status.state() {
-        RestoreState::Failed => JobState::Failed,
-        RestoreState::Cancelling => JobState::Cancelling,
-        _ => JobState::Running,
-    };
+    let state = state_of(status.state());
     let loaded = RestoreStatus::progress_text(status.read_bytes, status.total_bytes);
     Job {
         progress: format!("from {}: {loaded}", status.url),
@@ -87,20 +70,25 @@ fn job_of_restore(status: RestoreStatus) -> Job {
     }
 }
 
-fn job_of_user_restore(job: UserRestoreJob) -> Option<Job> {
-    let state = match job.state() {
-        RestoreState::Running => JobState::Running,
+fn state_of(state: RestoreState) -> JobState {
+    match state {
+        RestoreState::Running | RestoreState::Unspecified => JobState::Running,
         RestoreState::Failed => JobState::Failed,
-        _ => return None,
-    };
-    Some(Job {
+        RestoreState::Cancelling => JobState::Cancelling,
+        RestoreState::Cancelled => JobState::Cancelled,
+        RestoreState::Done => JobState::Done,
+    }
+}
+
+fn job_of_user_restore(job: UserRestoreJob) -> Job {
+    Job {
         progress: job.progress_text(),
         done: job.finished_count,
         total: job.user_count,
         problem: job.problem.clone(),
         number: job.restore_id,
-        ..Job::new(job.name(), JobKind::UserRestore, state)
-    })
+        ..Job::new(job.name(), JobKind::UserRestore, state_of(job.state()))
+    }
 }
 
 #[cfg(test)]

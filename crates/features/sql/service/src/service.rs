@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cirrus_auth::Action;
 use cirrus_control_plane::jobs::Jobs;
 use cirrus_limiter::Limiter;
 use cirrus_platform::tasks::Tasks;
@@ -80,7 +81,7 @@ impl SqlService {
             databases: self.databases.clone(),
         };
         jobs.run(&Arc::new(rollouts), tasks);
-        jobs.show(&self.schemas);
+        jobs.show(&self.schemas, Action::Schema, &["rollout-"]);
 
         tasks.start(SchemaCatchUp::new(path));
         tasks.spawn(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_auth::Action;
-use cirrus_gateway::{Gateway, Need, RequestContext};
+use cirrus_gateway::{Gateway, Need, Records, RequestContext};
 use cirrus_proto::v1::{Job, JobKind, ListJobsResponse};
 use cirrus_proto::{Failure, Reason};
 use futures::future::{BoxFuture, join_all};
@@ -13,48 +13,72 @@ use super::Jobs;
 
 /// Describes some jobs for operators.
 pub trait JobList: Send + Sync + 'static {
-    /// The right that is needed to see them.
-    fn right(&self) -> Action;
-
-    /// Returns those that have not ended.
+    /// Returns those that the cluster remembers, even if they have ended. This node's replica of
+    /// the catalog has just caught up.
     fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>>;
 }
 
-pub(super) type Lister = Arc<dyn JobList>;
+/// A registered [`JobList`].
+#[derive(Clone)]
+pub(super) struct Lister {
+    list: Arc<dyn JobList>,
+    right: Action,
+    prefixes: &'static [&'static str],
+}
 
 impl Jobs {
-    /// Adds jobs to the answers of `ListJobs`. Call this before the node serves.
-    pub fn show(&self, list: &Arc<impl JobList>) {
-        self.listers.lock().push(list.clone());
+    /// Adds jobs to the answers of `ListJobs`, for callers with a right. The name of each job
+    /// begins with one of the `prefixes`. Call this before the node serves.
+    pub fn show(&self, list: &Arc<impl JobList>, right: Action, prefixes: &'static [&'static str]) {
+        let list = list.clone();
+        self.listers.lock().push(Lister {
+            list,
+            right,
+            prefixes,
+        });
     }
 
-    /// Lists the jobs. Fails with PERMISSION_DENIED if the caller may see no kind at all, and
-    /// with a kind's failure if another node may know better.
+    /// Lists the jobs that have not ended, or the one with a name. Fails with PERMISSION_DENIED if
+    /// the caller may see none of them, and with a kind's failure if another node may know better.
     pub(crate) async fn list(
         &self,
         gateway: &Gateway,
         context: &RequestContext,
+        name: &str,
     ) -> Result<ListJobsResponse, Failure> {
+        let mut listers = self.listers.lock().clone();
+        if !name.is_empty() {
+            listers.retain(|lister| {
+                lister
+                    .prefixes
+                    .iter()
+                    .any(|prefix| name.starts_with(prefix))
+            });
+        }
+
+        // A caller with only some of the rights must not fill the audit log with denials, so only
+        // one right is checked in earnest.
         let authorizer = &gateway.authorizer;
         let may_see =
-            |list: &Lister| authorizer.allows(&context.caller, list.right(), context.method);
-        let lists = self.listers.lock().clone();
-
-        // One check fetches the latest rights. A caller with only some of the rights
-        // must not fill the audit log with denials.
-        let first_allowed = lists.iter().find(|list| may_see(list));
-        let right = first_allowed.map_or(Action::Cluster, |list| list.right());
+            |lister: &&Lister| authorizer.allows(&context.caller, lister.right, context.method);
+        let checked = listers.iter().find(may_see).or(listers.first());
+        let need = checked.map_or(Need::Credentials, |lister| Need::RightToLook(lister.right));
         authorizer
-            .check_method(&context.caller, context.method, Need::RightToLook(right))
+            .check_method(&context.caller, context.method, need)
             .await?;
+        if checked.is_some() {
+            Records::new(&self.path)
+                .learn_rights(context.deadline)
+                .await?;
+        }
 
-        let outcomes = join_all(lists.iter().map(async |list| {
-            if !may_see(list) {
-                return Err(denial(list.right()));
+        let outcomes = join_all(listers.iter().map(async |lister| {
+            if !may_see(&lister) {
+                return Err(denial(lister.right));
             }
-            list.list(context.deadline).await
+            lister.list.list(context.deadline).await
         }));
-        combine(outcomes.await)
+        combine(outcomes.await, name)
     }
 }
 
@@ -63,7 +87,10 @@ fn denial(right: Action) -> Failure {
     Failure::new(Reason::PermissionDenied, text)
 }
 
-fn combine(outcomes: Vec<Result<Vec<Job>, Failure>>) -> Result<ListJobsResponse, Failure> {
+fn combine(
+    outcomes: Vec<Result<Vec<Job>, Failure>>,
+    name: &str,
+) -> Result<ListJobsResponse, Failure> {
     let mut jobs = Vec::new();
     let mut failures = Vec::new();
     for outcome in outcomes {
@@ -73,21 +100,33 @@ fn combine(outcomes: Vec<Result<Vec<Job>, Failure>>) -> Result<ListJobsResponse,
             Err(failure) => failures.push(failure),
         }
     }
-    jobs.sort_by_key(|job| job.kind);
 
     // A cluster that is being restored runs no other jobs, and refuses to list them.
     if jobs.iter().any(|job| job.kind() == JobKind::Restore) {
         failures.retain(|failure| failure.reason != Reason::NotReady);
     }
-    if let Some(failure) = failures.iter().find(|failure| failure.suggests_failover()) {
+    let is_for_one = !name.is_empty();
+    let is_decisive = |failure: &&Failure| is_for_one || failure.suggests_failover();
+    if let Some(failure) = failures.iter().find(is_decisive) {
         return Err(failure.clone());
     }
+
+    jobs.retain(|job| {
+        if is_for_one {
+            job.name == name
+        } else {
+            !job.has_ended()
+        }
+    });
+    jobs.sort_by_key(|job| job.kind);
     let failures = failures.into_iter().map(Into::into).collect();
     Ok(ListJobsResponse { jobs, failures })
 }
 
 #[cfg(test)]
 mod tests {
+    use cirrus_proto::v1::JobState;
+
     use super::*;
 
     fn job(kind: JobKind) -> Result<Vec<Job>, Failure> {
@@ -101,12 +140,15 @@ mod tests {
     #[test]
     fn a_kind_that_cannot_be_listed_is_reported_once_beside_the_others() {
         let denied = || Err(denial(Action::Backup));
-        let response = combine(vec![
-            job(JobKind::Timers),
-            denied(),
-            job(JobKind::Moves),
-            denied(),
-        ])
+        let response = combine(
+            vec![
+                job(JobKind::Timers),
+                denied(),
+                job(JobKind::Moves),
+                denied(),
+            ],
+            "",
+        )
         .unwrap();
 
         let kinds: Vec<_> = response.jobs.iter().map(Job::kind).collect();
@@ -117,11 +159,32 @@ mod tests {
     #[test]
     fn a_refusal_sends_the_client_to_another_node_unless_a_restore_explains_it() {
         let refused = || Err(Failure::new(Reason::NotReady, "not now"));
-        let failure = combine(vec![job(JobKind::Moves), refused()]).unwrap_err();
+        let failure = combine(vec![job(JobKind::Moves), refused()], "").unwrap_err();
         assert_eq!(failure.reason, Reason::NotReady);
 
         let denied = Err(denial(Action::Cluster));
-        let response = combine(vec![job(JobKind::Restore), refused(), denied]).unwrap();
+        let response = combine(vec![job(JobKind::Restore), refused(), denied], "").unwrap();
         assert_eq!(response.failures, [denial(Action::Cluster).into()]);
+    }
+
+    #[test]
+    fn an_ended_job_is_only_returned_by_its_name() {
+        let cancelled = Job::new("timers-a", JobKind::Timers, JobState::Cancelled);
+        let running = Job::new("timers-b", JobKind::Timers, JobState::Running);
+        let listed = |name| {
+            combine(vec![Ok(vec![cancelled.clone(), running.clone()])], name)
+                .unwrap()
+                .jobs
+        };
+
+        assert_eq!(listed(""), std::slice::from_ref(&running));
+        assert_eq!(listed("timers-a"), std::slice::from_ref(&cancelled));
+        assert_eq!(listed("timers-c"), []);
+    }
+
+    #[test]
+    fn a_job_whose_kind_cannot_be_listed_is_not_called_absent() {
+        let failure = combine(vec![Err(Failure::internal("broken"))], "timers-a").unwrap_err();
+        assert_eq!(failure.reason, Reason::Internal);
     }
 }

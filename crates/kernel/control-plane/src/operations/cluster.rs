@@ -65,8 +65,9 @@ cirrus_gateway::handlers! {
             check_right_again(gateway, context)?;
             Ok(events)
         };
-    v1::ListJobsRequest => one, Need::Credentials,
-        |gateway, context, _| control.jobs.list(gateway, context).await;
+    // The handler checks the rights, which depend on the kinds of jobs.
+    v1::ListJobsRequest => one, Need::Nothing,
+        |gateway, context, request| control.jobs.list(gateway, context, &request.name).await;
     v1::GetSettingsRequest => one, Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
             let settings = control.placement.get_settings(request, context.deadline).await?;

@@ -1,6 +1,5 @@
 //! Shows all planned moves and splits as one job.
 
-use cirrus_auth::Action;
 use cirrus_proto::v1::{GetPlanRequest, Job, JobKind, JobState};
 use cirrus_proto::{Failure, counted};
 use futures::future::BoxFuture;
@@ -10,21 +9,16 @@ use super::Placement;
 use crate::jobs::JobList;
 
 impl JobList for Placement {
-    fn right(&self) -> Action {
-        Action::Cluster
-    }
-
     fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
         Box::pin(async move {
             let response = self.get_plan(GetPlanRequest {}, deadline).await?;
             let plan = response.plan.unwrap_or_default();
-            if plan.moves.is_empty() && plan.splits.is_empty() {
-                return Ok(Vec::new());
-            }
 
             let moves = counted(plan.moves.len(), "move");
             let splits = counted(plan.splits.len(), "split");
-            let state = if plan.paused {
+            let state = if plan.moves.is_empty() && plan.splits.is_empty() {
+                JobState::Done
+            } else if plan.paused {
                 JobState::Paused
             } else {
                 JobState::Running

@@ -1,6 +1,5 @@
 //! Shows rollouts in the list of jobs.
 
-use cirrus_auth::Action;
 use cirrus_control_plane::jobs::JobList;
 use cirrus_proto::v1::{
     Job, JobKind, JobState, SqlListSchemasRequest, SqlRollout, SqlRolloutState,
@@ -12,10 +11,6 @@ use tokio::time::Instant;
 use crate::schemas::Schemas;
 
 impl JobList for Schemas {
-    fn right(&self) -> Action {
-        Action::Schema
-    }
-
     fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
         Box::pin(async move {
             let listed = self
@@ -34,7 +29,8 @@ fn job_of(dbname: String, rollout: SqlRollout) -> Option<Job> {
         SqlRolloutState::Running => JobState::Running,
         SqlRolloutState::Paused => JobState::Paused,
         SqlRolloutState::Stopped => JobState::Failed,
-        SqlRolloutState::Done | SqlRolloutState::Unspecified => return None,
+        SqlRolloutState::Done => JobState::Done,
+        SqlRolloutState::Unspecified => return None,
     };
     let name = format!("rollout-{dbname}");
     let upgraded = counted(rollout.upgraded, "database");
