@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use cirrus_auth::sha256;
 use cirrus_catalog::{self as catalog, Record};
-use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ReplaceRecord, StoredBackups, StoredSecrets};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::Replication;
-use cirrus_routing::{ClusterView, ReplicaReader, RequestPath, Router};
+use cirrus_routing::RequestPath;
 use cirrus_tls::Authority;
 use tokio::time::Instant;
 
@@ -20,23 +18,13 @@ pub const OWN_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's access to the catalog's security records.
 pub struct Records {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
-    evaluators: Arc<Evaluators>,
-    reader: Arc<ReplicaReader>,
+    path: RequestPath,
 }
 
 impl Records {
     /// Creates the access. The node must also run [`RightsCatchUp`].
     pub fn new(path: &RequestPath) -> Arc<Self> {
-        Arc::new(Records {
-            cluster: path.cluster.clone(),
-            router: path.router.clone(),
-            replication: path.replication.clone(),
-            evaluators: path.evaluators.clone(),
-            reader: path.reader.clone(),
-        })
+        Arc::new(Records { path: path.clone() })
     }
 
     /// Returns the keys for tokens and certificates.
@@ -44,7 +32,7 @@ impl Records {
     /// # Errors
     /// NOT_READY without the key ring.
     pub fn secrets(&self) -> Result<StoredSecrets, Failure> {
-        self.evaluators.rights().keys().ring()?;
+        self.path.evaluators.rights().keys().ring()?;
         self.record()
     }
 
@@ -59,13 +47,13 @@ impl Records {
 
     /// Whether the node can open the secrets: it has its key ring, or the cluster does not encrypt.
     pub fn has_key_ring(&self) -> bool {
-        self.evaluators.rights().keys().ring().is_ok()
+        self.path.evaluators.rights().keys().ring().is_ok()
     }
 
     /// Returns a record from this node's replica of the catalog; an empty one if there is no
     /// replica.
     pub fn record<R: Record>(&self) -> Result<R, Failure> {
-        let Some(shard) = self.replication.shard(CATALOG_SHARD) else {
+        let Some(shard) = self.path.replication.shard(CATALOG_SHARD) else {
             return Ok(R::default());
         };
         let (record, _encoded) = catalog::record(&shard.view())?;
@@ -75,9 +63,9 @@ impl Records {
     /// Returns where the backups are, from this node's replica of the catalog. The cluster's view
     /// may be older than the key ring that is in force.
     pub fn backups(&self) -> Result<StoredBackups, Failure> {
-        match self.replication.shard(CATALOG_SHARD) {
+        match self.path.replication.shard(CATALOG_SHARD) {
             Some(shard) => catalog::backups(&shard.view()),
-            None => Err(self.router.elsewhere(CATALOG_SHARD)),
+            None => Err(self.path.router.elsewhere(CATALOG_SHARD)),
         }
     }
 
@@ -87,7 +75,7 @@ impl Records {
     /// # Errors
     /// NO_LEADER, NOT_READY, DEADLINE_EXCEEDED.
     pub async fn learn_rights(&self, deadline: Instant) -> Result<u64, Failure> {
-        self.cluster.check_knows_cluster()?;
+        self.path.cluster.check_knows_cluster()?;
         let late = |_| {
             Failure::new(
                 Reason::NoLeader,
@@ -95,12 +83,12 @@ impl Records {
                  metadata) is unavailable; retry shortly",
             )
         };
-        let index = tokio::time::timeout_at(deadline, self.reader.log_end(CATALOG_SHARD))
+        let index = tokio::time::timeout_at(deadline, self.path.reader.log_end(CATALOG_SHARD))
             .await
             .map_err(late)??
             .index;
         self.learn_rights_at(index, deadline).await?;
-        self.evaluators.rights().note_caught_up();
+        self.path.evaluators.rights().note_caught_up();
         Ok(index)
     }
 
@@ -113,12 +101,13 @@ impl Records {
                  another node",
             )
         };
-        self.replication
+        self.path
+            .replication
             .shard(CATALOG_SHARD)
             .ok_or_else(no_catalog)?
             .wait_applied(index, deadline)
             .await?;
-        self.evaluators.rights().refresh(index, Duration::ZERO)
+        self.path.evaluators.rights().refresh(index, Duration::ZERO)
     }
 
     /// Lets `change` edit the current record, and stores the result. Begins again if another change
@@ -131,9 +120,10 @@ impl Records {
         loop {
             self.learn_rights(deadline).await?;
             let shard = self
+                .path
                 .replication
                 .shard(CATALOG_SHARD)
-                .ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?;
+                .ok_or_else(|| self.path.router.elsewhere(CATALOG_SHARD))?;
             let (before, stored) = catalog::record::<R>(&shard.view())?;
             let mut after = before.clone();
             let outcome = change(&mut after)?;
@@ -149,7 +139,7 @@ impl Records {
                 expected_sha256,
                 value,
             });
-            match self.router.change_catalog(command, deadline).await {
+            match self.path.router.change_catalog(command, deadline).await {
                 // Another change came first.
                 Err(failure) if failure.reason == Reason::ConditionFailed => {}
                 executed => return Ok((outcome, executed?.applied_index)),
@@ -167,7 +157,7 @@ impl Task for RightsCatchUp {
     const CADENCE: Cadence = Cadence::every_ms(1000);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let rights = self.0.evaluators.rights();
+        let rights = self.0.path.evaluators.rights();
         if !rights.has_caught_up() && rights.policy().is_enforced() {
             self.0
                 .learn_rights(Instant::now() + Self::CADENCE.period())

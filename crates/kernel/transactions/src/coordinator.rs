@@ -10,8 +10,8 @@ use cirrus_kv::transactions::{Contested, Settling};
 use cirrus_platform::retry::{Retries, RetryPolicy};
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{CommandResult, Handover, Replication, Shard};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_replication::{CommandResult, Handover, Shard};
+use cirrus_routing::RequestPath;
 use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -32,9 +32,7 @@ const UNLOCK_WAIT: Duration = Duration::from_millis(200);
 
 /// Coordinates the transactions whose home shards this node leads.
 pub struct Coordinator {
-    cluster: Arc<ClusterView>,
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     monitor: Arc<Monitor>,
     completion: Completion,
     queue: HomeQueue,
@@ -44,25 +42,17 @@ pub struct Coordinator {
 impl Coordinator {
     /// Starts the coordinator as one of `tasks`. It should run for as long as any shard does. Each
     /// command keeps its place in its shard's scheduler, which bounds their number.
-    pub fn start(
-        cluster: &Arc<ClusterView>,
-        router: &Arc<Router>,
-        replication: &Arc<Replication>,
-        monitor: &Arc<Monitor>,
-        tasks: &Tasks,
-    ) {
+    pub fn start(path: &RequestPath, monitor: &Arc<Monitor>, tasks: &Tasks) {
         describe_metrics();
 
         let coordinator = Arc::new(Coordinator {
-            cluster: cluster.clone(),
-            router: router.clone(),
-            replication: replication.clone(),
+            path: path.clone(),
             monitor: monitor.clone(),
-            completion: Completion::new(router),
+            completion: Completion::new(&path.router),
             queue: HomeQueue::default(),
             concurrency: ConcurrencyLimit::new(),
         });
-        if let Some(handovers) = replication.take_handovers() {
+        if let Some(handovers) = path.replication.take_handovers() {
             tasks.spawn("coordinating transactions", coordinator.serve(handovers));
         }
     }
@@ -88,8 +78,8 @@ impl Coordinator {
 
     /// Runs a transaction, answers its client, and then releases its locks.
     async fn coordinate(self: Arc<Self>, mut handover: Handover) {
-        let Some(home) = self.replication.shard(handover.shard_id) else {
-            let failure = self.router.elsewhere(handover.shard_id);
+        let Some(home) = self.path.replication.shard(handover.shard_id) else {
+            let failure = self.path.router.elsewhere(handover.shard_id);
             return handover.answer(Err(failure));
         };
 
@@ -175,14 +165,20 @@ impl Coordinator {
         progress: &mut Progress,
         unfinished: &mut Vec<Unfinished>,
     ) -> CommandResult {
-        let mut first_locks = handover.needs.by_shard(&*self.router.shard_map()?);
+        let mut first_locks = handover.needs.by_shard(&*self.path.router.shard_map()?);
         let mut contested = Contested::default();
         let mut settling = Settling::after_run(&handover.needs);
         let mut retries = RETRY.start_until(handover.deadline());
         loop {
-            let cluster = &self.cluster;
-            let mut attempt =
-                Attempt::open(&self.router, home, handover, &contested, settling, cluster)?;
+            let cluster = &self.path.cluster;
+            let mut attempt = Attempt::open(
+                &self.path.router,
+                home,
+                handover,
+                &contested,
+                settling,
+                cluster,
+            )?;
             let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
 

@@ -11,8 +11,8 @@ use cirrus_platform::tasks::{Cadence, Next, Task, log_failure};
 use cirrus_proto::internal::v1::{LockReceipt, StoredCommit, StoredLock};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::{Replication, Shard};
-use cirrus_routing::Router;
+use cirrus_replication::Shard;
+use cirrus_routing::RequestPath;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -46,8 +46,7 @@ struct Holder {
 
 /// The task that finishes transactions in the shards that this node leads.
 pub struct Resolver {
-    router: Arc<Router>,
-    replication: Arc<Replication>,
+    path: RequestPath,
     completion: Completion,
     /// Each shard's last scan for commit records.
     scanned: BTreeMap<u32, Scan>,
@@ -61,15 +60,14 @@ pub struct Resolver {
 
 impl Resolver {
     /// Creates the task. It does nothing until it is started.
-    pub fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+    pub fn new(path: &RequestPath) -> Self {
         // An alert needs this metric before there has been a lock. The catalog never has one.
         let catalog = CATALOG_SHARD.to_string();
         metrics::gauge!("cirrus_oldest_lock_seconds", "shard" => catalog).set(0);
 
         Resolver {
-            router: router.clone(),
-            replication: replication.clone(),
-            completion: Completion::new(router),
+            path: path.clone(),
+            completion: Completion::new(&path.router),
             scanned: BTreeMap::new(),
             reported: BTreeSet::new(),
             running: BTreeMap::new(),
@@ -128,7 +126,7 @@ impl Resolver {
         let oldest_lock_seconds = oldest_lock_ms as f64 / 1000.0;
         metrics::gauge!("cirrus_locks", &label).set(holders as f64);
         metrics::gauge!("cirrus_oldest_lock_seconds", &label).set(oldest_lock_seconds);
-        if let Some(shard) = self.replication.shard(shard_id) {
+        if let Some(shard) = self.path.replication.shard(shard_id) {
             shard
                 .contention_meter()
                 .note_locks(holders as u64, oldest_lock_ms);
@@ -144,7 +142,7 @@ impl Resolver {
     /// then, they are taken from the shard map.
     fn slots_of(&self, shard: &Shard) -> Result<Option<SlotRange>, Failure> {
         let own_slots = shard.own_slots()?.map(|own| own.range());
-        let slots_in_map = self.router.shard_map()?.slots_of(shard.id());
+        let slots_in_map = self.path.router.shard_map()?.slots_of(shard.id());
         Ok(own_slots.or(slots_in_map))
     }
 
@@ -300,7 +298,7 @@ impl Task for Resolver {
     async fn run(&mut self) -> Result<Next, Failure> {
         self.collect_ended_tasks();
 
-        let shards = self.replication.led_shards();
+        let shards = self.path.replication.led_shards();
 
         // The locks of a shard that this node no longer leads are for its new leader to report.
         self.scanned

@@ -46,13 +46,7 @@ impl ClusterNode {
         let path = opened.path;
         let tasks = Arc::new(Tasks::default());
         let serving = Tasks::default();
-        Coordinator::start(
-            &path.cluster,
-            &path.router,
-            &path.replication,
-            path.evaluators.monitor(),
-            &serving,
-        );
+        Coordinator::start(&path, path.evaluators.monitor(), &serving);
 
         let disk = &config.machine.disk;
         let control_config = ControlPlaneConfig {
@@ -87,7 +81,7 @@ impl ClusterNode {
             .await?;
 
         tasks.start(RightsCatchUp(self.records.clone()));
-        tasks.start(Resolver::new(&path.router, &path.replication));
+        tasks.start(Resolver::new(path));
         tasks.spawn(
             "cleaning up after calls and queries",
             path.evaluators.clone().evict_periodically(),
