@@ -358,6 +358,13 @@ async fn a_restore_is_atomic_while_the_user_writes_and_leaders_die() -> TestResu
         };
         let arguments = ["restore-user", "user0", "--at", &earlier];
         restored += usize::from(tokio::try_join!(cirrus.run(&arguments), killing)?.0.code == 0);
+
+        // A killed node may leave its job to the catalog's leader, and the user cannot be restored
+        // again until that has finished it.
+        for job in client.admin().list_user_restores().await? {
+            let admin = client.admin();
+            admin.follow_user_restore(job.restore_id, |_| {}).await?;
+        }
     }
     let made = writers.end().await?.count() as i64;
     let bookings = balance(&client, "user0").await?;
