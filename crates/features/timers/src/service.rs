@@ -40,7 +40,7 @@ impl Timers {
     /// splits.
     ///
     /// # Errors
-    /// INVALID_FIELD, and those of [`Router::query`].
+    /// INVALID_FIELD, and those of `Router::query`.
     pub async fn list(
         &self,
         request: ListTimersRequest,
@@ -108,7 +108,7 @@ impl Timers {
     /// may have changed.
     ///
     /// # Errors
-    /// INVALID_FIELD, and those of [`Router::command`].
+    /// INVALID_FIELD, and those of `Router::command`.
     pub async fn change(
         &self,
         request: ChangeTimersRequest,
@@ -164,7 +164,7 @@ impl Timers {
     ///
     /// # Errors
     /// INVALID_FIELD, TIMERS_FULL, and those of
-    /// [`Router::command`].
+    /// `Router::command`.
     pub async fn import(
         &self,
         request: ImportTimersRequest,

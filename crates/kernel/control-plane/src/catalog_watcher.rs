@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::identity::IdentityFile;
 
-/// Keeps the [`ClusterView`] and the shard map as new as this node's replica of the catalog.
+/// Keeps the `ClusterView` and the shard map as new as this node's replica of the catalog.
 pub struct CatalogWatcher {
     path: RequestPath,
     identity: Arc<IdentityFile>,

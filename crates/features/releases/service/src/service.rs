@@ -225,7 +225,7 @@ impl Releases {
     /// Ends a shadow. The nodes notice that a moment later.
     ///
     /// # Errors
-    /// INVALID_FIELD, and those of [`Router::command`].
+    /// INVALID_FIELD, and those of `Router::command`.
     pub async fn stop_shadow(
         &self,
         request: StopShadowRequest,
@@ -299,7 +299,7 @@ impl Releases {
     /// Runs the checks that read users' data.
     ///
     /// # Errors
-    /// Those of [`Router::query`].
+    /// Those of `Router::query`.
     pub async fn check_data(
         &self,
         preview: &mut Preview,
@@ -371,7 +371,7 @@ impl Releases {
     /// every shard requires it. If the request asks for a shadow, starts that instead.
     ///
     /// # Errors
-    /// CHANGE_REFUSED if another change came first, and those of [`Router::change_and_propagate`].
+    /// CHANGE_REFUSED if another change came first, and those of `Router::change_and_propagate`.
     pub async fn conclude(
         &self,
         request: ReleaseRequest,

@@ -91,7 +91,7 @@ impl Databases {
     /// Removes a database. If it is too large for one command, further commands remove the rest.
     ///
     /// # Errors
-    /// DATABASE_NOT_FOUND, and those of [`Router::command`].
+    /// DATABASE_NOT_FOUND, and those of `Router::command`.
     pub async fn remove_database(
         &self,
         caller: &Caller,
@@ -146,7 +146,7 @@ impl Databases {
     /// it is removed or imported again.
     ///
     /// # Errors
-    /// DATABASE_EXISTS, DATABASE_BUSY, and those of [`Router::command`].
+    /// DATABASE_EXISTS, DATABASE_BUSY, and those of `Router::command`.
     pub async fn import_database(
         &self,
         caller: &Caller,

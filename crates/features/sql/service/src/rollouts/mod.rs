@@ -52,7 +52,7 @@ impl Rollouts {
     /// Pauses, resumes or finishes a rollout.
     ///
     /// # Errors
-    /// CHANGE_REFUSED, INVALID_FIELD, and those of [`Router::command`].
+    /// CHANGE_REFUSED, INVALID_FIELD, and those of `Router::command`.
     pub async fn change(
         &self,
         request: SqlChangeRolloutRequest,
@@ -72,7 +72,7 @@ impl Rollouts {
     /// Begins no further upgrade in the last quarter of the time until the deadline.
     ///
     /// # Errors
-    /// SCHEMA_INVALID, INVALID_FIELD, and those of [`Router::query`].
+    /// SCHEMA_INVALID, INVALID_FIELD, and those of `Router::query`.
     pub async fn try_schema(
         &self,
         request: SqlTrySchemaRequest,
