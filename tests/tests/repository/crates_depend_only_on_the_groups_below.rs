@@ -29,7 +29,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // It uses the node's codec.
     ("clients/redis-client", &["features/redis/commands"]),
     ("clients", &["clients", "kernel/tls"]),
-    ("tools/lua-tools", &["features/lua-extensions", "features/tyrant", "kernel/kv", "kernel/lua"]),
+    ("tools/lua-tools", &["features/lua-extensions", "features/timers/engine", "features/tyrant", "kernel/kv", "kernel/lua"]),
     ("tools/bench", &["clients", "features/sql/sqlite"]),
     ("tools", &["cli", "server", "features", "protocols", "kernel", "clients"]),
 ];
@@ -37,10 +37,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
 /// The other features that each feature may use. The crates of one feature may use each other.
 #[rustfmt::skip]
 const FEATURE_USES: &[(&str, &[&str])] = &[
-    ("history", &["redis/commands", "sql"]),
+    ("history", &["redis/commands", "sql", "timers/engine"]),
     ("lint", &["lua-extensions"]),
     ("live", &["history", "sql"]),
-    ("lua-extensions", &["redis/lua", "tyrant"]),
+    ("lua-extensions", &["redis/lua", "timers/engine", "tyrant"]),
     ("releases", &["lint", "lua-extensions", "redis/commands", "security-admin", "sql", "timers"]),
     ("security-admin", &["history/archive", "timers"]),
     ("sql", &["security-admin"]),

@@ -5,4 +5,8 @@
 use cirrus_lua::Extensions;
 
 /// The extensions that procedures have on a node.
-pub static EXTENSIONS: Extensions = &[&cirrus_lua_redis::EXTENSION, &cirrus_lua_tyrant::EXTENSION];
+pub static EXTENSIONS: Extensions = &[
+    &cirrus_timer_engine::EXTENSION,
+    &cirrus_lua_redis::EXTENSION,
+    &cirrus_lua_tyrant::EXTENSION,
+];

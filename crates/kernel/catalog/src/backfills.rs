@@ -414,7 +414,7 @@ pub fn restore(
 }
 
 /// Removes the names of erased users from all cursors and failures.
-pub(crate) fn forget_users(
+pub fn forget_users(
     users: &BTreeSet<&[u8]>,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {

@@ -12,8 +12,8 @@ use cirrus_proto::internal::v1::{
     ScheduleList, SqlGetSchemaResult, command, query, query_result, reply,
 };
 use cirrus_proto::v1::{
-    GetLibraryRequest, GetLibraryResponse, ListTimerJobsResponse, ListTimerPausesResponse,
-    ListUserRestoresResponse, SqlDbfileRange, SqlListSchemasResponse,
+    GetLibraryRequest, GetLibraryResponse, ListUserRestoresResponse, SqlDbfileRange,
+    SqlListSchemasResponse,
 };
 use cirrus_quarantine::{Quarantine, Suspect};
 use prost::Message as _;
@@ -22,7 +22,7 @@ use crate::releases::single_files;
 use crate::{
     CATALOG_SHARD, CatalogHandle, Committed, Reads, SchemaEngine, backfills, backups, cluster,
     layout, libraries, library_changes, library_modules, releases, rollouts, schedules, schemas,
-    security, timer_controls, user_restores,
+    security, user_restores,
 };
 
 /// Evaluates the catalog's commands, and answers its queries.
@@ -68,7 +68,7 @@ impl CatalogEvaluator {
             Kind::ChangeUserRestore(request) => user_restores::change(request, transaction),
             Kind::ReplaceRecord(request) => security::replace_record(request, transaction),
 
-            // Libraries, schedules and timers.
+            // Libraries and schedules.
             Kind::UploadLibrary(request) => self.supervised(&request.source, || {
                 single_files::upload(request, transaction, self.extensions)
             }),
@@ -77,7 +77,6 @@ impl CatalogEvaluator {
             Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction),
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction),
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction),
-            Kind::ControlTimers(request) => timer_controls::change(request, transaction),
 
             // Backfills.
             Kind::StartBackfill(request) => backfills::start(request, transaction),
@@ -137,12 +136,6 @@ impl CatalogEvaluator {
             }
             Kind::ListSchedules(_) => Answer::ListSchedules(ScheduleList {
                 schedules: schedules::all(reads)?,
-            }),
-            Kind::TimerJobs(_) => Answer::TimerJobs(ListTimerJobsResponse {
-                jobs: timer_controls::running_jobs(reads)?,
-            }),
-            Kind::TimerPauses(_) => Answer::TimerPauses(ListTimerPausesResponse {
-                pauses: timer_controls::pauses(reads)?,
             }),
             Kind::UserRestores(_) => Answer::UserRestores(list_user_restores(reads)?),
             Kind::Backfills(request) => Answer::Backfills(backfills::list(request, reads)?),

@@ -10,7 +10,6 @@
 //! | libraries and their versions | `libraries`, `library_changes`, `library_modules` |
 //! | projects, their releases and shadows | `releases` |
 //! | schedules | `schedules` |
-//! | pauses of timers, and the jobs that retry or drop them | `timer_controls` |
 //! | the jobs that restore users | `user_restores` |
 //! | the jobs that call a procedure for each user | `backfills` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
@@ -43,7 +42,6 @@ pub mod schemas;
 mod security;
 mod snapshot;
 mod terms;
-pub mod timer_controls;
 pub mod user_restores;
 mod view;
 
@@ -54,7 +52,7 @@ pub use evaluator::CatalogEvaluator;
 pub use events::events;
 pub use known_versions::{KnownSchemaVersions, VersionsByDbname};
 pub use layout::layout;
-pub use reads::{Committed, Reads};
+pub use reads::{Committed, Reads, decode};
 pub use rollouts::running_rollouts;
 pub use runnable::{Found, Runnable};
 pub use schedules::schedules;

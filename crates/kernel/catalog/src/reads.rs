@@ -58,7 +58,7 @@ impl Reads for Transaction<'_> {
 }
 
 /// Decodes an entry. `name` describes it in the failure.
-pub(crate) fn decode<M: Message + Default>(name: &str, bytes: Bytes) -> Result<M, Failure> {
+pub fn decode<M: Message + Default>(name: &str, bytes: Bytes) -> Result<M, Failure> {
     M::decode(bytes).map_err(|error| {
         Failure::corrupt(format!(
             "cannot decode the {name} in the cluster metadata: {error}"

@@ -3,6 +3,7 @@
 //! All shards of a node share the snapshot. It decodes each part when that is first needed. Since
 //! its entries never change, nothing is ever invalidated: the next log entry gets a new snapshot.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,14 +15,13 @@ use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::LibraryActivation;
 use cirrus_replication::Shard;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use crate::erasure_times::ErasureTimes;
 use crate::reads::{Committed, Reads};
 use crate::runnable::{Found, Runnable};
 use crate::schema_engine::{CompiledSchema, SchemaEngine};
 use crate::terms::Terms;
-use crate::timer_controls::TimerControls;
 use crate::view::not_ready;
 use crate::{access, cluster, libraries, releases};
 
@@ -59,9 +59,10 @@ pub(crate) struct Decoded {
     /// By dbname. `None` records that it has no schema.
     schemas: Mutex<HashMap<String, Option<CompiledSchema>>>,
     policy: OnceLock<Arc<Policy>>,
-    timer_controls: OnceLock<Arc<TimerControls>>,
     erasure_times: OnceLock<ErasureTimes>,
     release_count: OnceLock<u64>,
+    /// See [`CatalogSnapshot::part`].
+    of_features: RwLock<Vec<Arc<dyn Any + Send + Sync>>>,
 }
 
 impl CatalogSnapshot {
@@ -126,12 +127,21 @@ impl CatalogSnapshot {
         self.read(|reads| cluster::level(reads))?.require(needed)
     }
 
-    /// Returns the pauses and jobs of timers.
-    pub fn timer_controls(&self) -> Result<Arc<TimerControls>, Failure> {
-        let controls = self.get_or_decode(&self.decoded.timer_controls, |reads| {
-            TimerControls::read(reads).map(Arc::new)
-        })?;
-        Ok(controls.clone())
+    /// Returns a feature's part of the catalog, which is known by its type. Calls `decode` unless
+    /// an earlier call has succeeded.
+    pub fn part<T: Any + Send + Sync>(
+        &self,
+        decode: impl FnOnce(&Committed<'_>) -> Result<T, Failure>,
+    ) -> Result<Arc<T>, Failure> {
+        for part in self.decoded.of_features.read().iter() {
+            if let Ok(part) = part.clone().downcast() {
+                return Ok(part);
+            }
+        }
+
+        let part = Arc::new(self.read(decode)?);
+        self.decoded.of_features.write().push(part.clone());
+        Ok(part)
     }
 
     /// Returns when users were erased.

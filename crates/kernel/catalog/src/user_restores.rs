@@ -311,7 +311,7 @@ fn store(stored: &mut StoredUserRestore, transaction: &mut Transaction<'_>) -> R
 }
 
 /// Removes erased users from all jobs. A later attempt then leaves their names' next holders alone.
-pub(crate) fn forget_users(
+pub fn forget_users(
     erased: &BTreeSet<&[u8]>,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {

@@ -1,19 +1,16 @@
-//! The evaluator of one shard. Runs key-value commands, procedure calls, timers and schedules, and
-//! passes other commands to the catalog or a feature. A command with a request id takes effect at
-//! most once.
+//! The evaluator of one shard. Runs key-value commands, procedure calls and schedules, and passes
+//! other commands to the catalog or a feature. A command with a request id takes effect at most
+//! once.
 //!
-//! `steps` has the steps that each command passes. One of them, [`ShardEvaluator::run`], chooses
+//! `steps` has the steps that each command passes. One of them, `ShardEvaluator::run`, chooses
 //! the code for its kind.
 
 mod backfills;
 mod cordons;
-mod erased_users;
-mod message_batches;
 mod participant;
 mod restores;
 mod scheduled;
 mod steps;
-mod timers;
 mod write_checks;
 
 use std::borrow::Cow;
@@ -21,6 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, CatalogHandle};
+use cirrus_kv::timers::Timer;
 use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
 use cirrus_kv::{
     AnyKey, Cost, KeyScope, ShardHead, Transaction, collections, describe, erasures, has_sql,
@@ -39,24 +37,24 @@ use self::participant::Participant;
 use crate::caller_scope::CallerScope;
 use crate::calls::CallRunner;
 use crate::context::NodeContext;
-use crate::features::{Attachments, ShardFeature, databases_of, not_attached};
+use crate::features::{Attachments, ShardFeature, StatelessFeatures, databases_of, not_attached};
 use crate::quotas::{Claim, Shares, StoredBytes};
 use crate::rights::Rights;
 
 /// A batch or a transaction leaves the runtime's thread if it has more values than this.
 const SHARED_VALUES_MAX: usize = 512;
 
-/// One shard's evaluator. It owns the shard's Luau VMs, and its part of each feature.
-pub(crate) struct ShardEvaluator {
+/// One shard's evaluator. It owns the shard's Luau VMs, and its part of each feature. What is
+/// public is for a [`StatelessFeature`](crate::StatelessFeature).
+pub struct ShardEvaluator {
     shard_id: u32,
-    calls: CallRunner,
+    /// What the node's evaluators share.
+    pub node: NodeContext,
+    /// Runs the shard's procedures.
+    pub calls: CallRunner,
     features: Vec<Box<dyn ShardFeature>>,
-    catalog: Arc<CatalogHandle>,
+    stateless_features: StatelessFeatures,
     catalog_evaluator: CatalogEvaluator,
-    rights: Arc<Rights>,
-    shares: Arc<Shares>,
-    stored: Arc<StoredBytes>,
-    quarantine: Arc<Quarantine>,
     cordons: Cordons,
     forecasts: Forecasts,
 }
@@ -75,20 +73,17 @@ impl ShardEvaluator {
         let features = attachments.features.iter();
         ShardEvaluator {
             shard_id,
+            node: context.clone(),
             calls: CallRunner::new(shard_id, context, attachments),
             features: features
                 .map(|feature| feature.for_shard(shard_id))
                 .collect(),
-            catalog: context.catalog.clone(),
+            stateless_features: attachments.stateless_features,
             catalog_evaluator: CatalogEvaluator::new(
                 &context.catalog,
                 context.settings.lua_extensions,
                 &context.quarantine,
             ),
-            rights: context.rights.clone(),
-            shares: context.shares.clone(),
-            stored: context.stored.clone(),
-            quarantine: context.quarantine.clone(),
             cordons: Cordons::default(),
             forecasts: Forecasts::default(),
         }
@@ -102,12 +97,12 @@ impl ShardEvaluator {
     /// Runs users' code through the quarantine. `Err` means that the quarantine has refused or
     /// aborted the code, and the transaction must then not be used any more.
     #[inline]
-    fn supervised<R>(
+    pub fn supervised<R>(
         &mut self,
         suspect: &Suspect<'_>,
         work: impl FnOnce(&mut Self) -> R,
     ) -> Result<R, Failure> {
-        Arc::clone(&self.quarantine).run_with(suspect, self, work)
+        Arc::clone(&self.node.quarantine).run_with(suspect, self, work)
     }
 
     /// Like [`Self::supervised`], for a client's call.
@@ -129,10 +124,6 @@ impl ShardEvaluator {
         };
 
         let reply = match kind {
-            Kind::ChangeTimers(change) if timers::is_cancelled(self, change)? => {
-                reply::Kind::Sweep(pb::SweepOutcome::default())
-            }
-
             // These need neither Lua nor the catalog.
             Kind::Batch(request) if has_sql(request) => {
                 self.run_in_feature(command, transaction)?
@@ -148,16 +139,6 @@ impl ShardEvaluator {
             Kind::ReadCall(read) => self.read_call(command, read, transaction)?,
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction),
             Kind::RunBackfill(request) => return self.run_backfill(request, transaction),
-            Kind::RunTimer(request) => {
-                return timers::run(self, command, request, transaction);
-            }
-            Kind::DeliverMessages(request) => {
-                return message_batches::deliver(self, request, transaction);
-            }
-
-            // Timers and messages, apart from their handlers.
-            Kind::AdvanceTimers(_) => timers::advance(self, transaction)?,
-            Kind::ImportTimers(import) => timers::import(self, import, transaction)?,
 
             // Transactions across shards.
             Kind::Lock(request) => self.lock(request, transaction)?,
@@ -177,14 +158,32 @@ impl ShardEvaluator {
                 restores::remove_erased(request, transaction)?
             }
 
-            // A put and the other commands on keys, then the catalog's, or those of a feature.
+            // A put and the other commands on keys.
             _ => match try_evaluate(command, transaction)? {
                 Some(reply) => reply,
-                None if self.shard_id == CATALOG_SHARD => {
-                    self.catalog_evaluator.evaluate(kind, transaction)?
-                }
-                None => self.run_in_feature(command, transaction)?,
+                None => return self.run_elsewhere(command, kind, transaction),
             },
+        };
+        Ok(evaluated(reply))
+    }
+
+    /// Passes a command to the feature that it belongs to, or to the catalog.
+    fn run_elsewhere(
+        &mut self,
+        command: &Command,
+        kind: &Kind,
+        transaction: &mut Transaction<'_>,
+    ) -> Outcome {
+        for feature in self.stateless_features {
+            if let Some(outcome) = feature.evaluate(self, command, transaction) {
+                return outcome;
+            }
+        }
+
+        let reply = if self.shard_id == CATALOG_SHARD {
+            self.catalog_evaluator.evaluate(kind, transaction)?
+        } else {
+            self.run_in_feature(command, transaction)?
         };
         Ok(evaluated(reply))
     }
@@ -211,10 +210,10 @@ impl ShardEvaluator {
         request: &DeleteRangeRequest,
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
-        let policy = self.rights.policy();
+        let policy = self.node.rights.policy();
         let scope: &dyn KeyScope = match command.principal() {
             Principal::Client(caller) if policy.is_enforced() => {
-                &CallerScope::new(&self.rights, &policy, caller)
+                &CallerScope::new(&self.node.rights, &policy, caller)
             }
             _ => &AnyKey,
         };
@@ -277,6 +276,22 @@ impl ShardEvaluator {
         })
     }
 
+    /// Calls the handler of a timer or a message. Returns the library version that ran. Call this
+    /// [through the quarantine](Self::supervised), on the shard's own thread.
+    pub fn call_handler(
+        &mut self,
+        timer: &Timer,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<u64, Failure> {
+        let databases = databases_of(&mut self.features);
+        self.calls.handle(timer, transaction, databases)
+    }
+
+    /// Whether a user waits for a restore, and must therefore begin nothing that ties it to others.
+    pub fn is_cordoned(&self, user: &[u8]) -> bool {
+        self.cordons.contains(user)
+    }
+
     /// Calls a read-only procedure that a replica could not run as a query.
     fn read_call(
         &mut self,
@@ -334,8 +349,8 @@ impl ShardEvaluator {
     fn participant(&self) -> Participant<'_> {
         Participant {
             shard_id: self.shard_id,
-            rights: &self.rights,
-            stored: &self.stored,
+            rights: &self.node.rights,
+            stored: &self.node.stored,
         }
     }
 
@@ -346,7 +361,7 @@ impl ShardEvaluator {
         request: &pb::RequireCatalog,
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
-        self.catalog.check_applied(request.catalog_index)?;
+        self.node.catalog.check_applied(request.catalog_index)?;
 
         // After a recovery, the old requirements may name catalog entries that were lost.
         if request.replaces {
@@ -373,8 +388,9 @@ impl ShardEvaluator {
         };
         let of_collections = collections::sweep(transaction)?;
 
-        let policy = self.rights.policy();
-        self.stored
+        let policy = self.node.rights.policy();
+        self.node
+            .stored
             .count_swept(self.shard_id, &policy, transaction, before)?;
         Ok(reply::Kind::Sweep(pb::SweepOutcome {
             removed: of_databases.removed + of_collections.removed,
@@ -390,10 +406,8 @@ impl Evaluator for ShardEvaluator {
         transaction: &mut Transaction<'_>,
         attempt: Attempt,
     ) -> Outcome {
-        if !self.cordons.is_empty()
-            && let Some(outcome) = self.cordons.intercept(command)
-        {
-            return outcome;
+        if !self.cordons.is_empty() {
+            self.cordons.check_begin(command)?;
         }
 
         let start = transaction.savepoint();
@@ -408,7 +422,7 @@ impl Evaluator for ShardEvaluator {
         // prefetch.
         if attempt.prefetched_bytes > 0 {
             let is_written = false;
-            self.shares.charge_bytes(
+            self.node.shares.charge_bytes(
                 Claim::of_command(command),
                 attempt.prefetched_bytes,
                 is_written,
@@ -419,7 +433,7 @@ impl Evaluator for ShardEvaluator {
     }
 
     fn shard_slots(&self, head: &ShardHead) -> Result<SlotRange, Failure> {
-        self.catalog.slots_of(self.shard_id, head)
+        self.node.catalog.slots_of(self.shard_id, head)
     }
 
     fn sealed_for<'a>(
@@ -456,7 +470,8 @@ impl Evaluator for ShardEvaluator {
     }
 }
 
-fn evaluated(kind: reply::Kind) -> Evaluated {
+/// Returns the outcome of a command that names no procedure for the history.
+pub fn evaluated(kind: reply::Kind) -> Evaluated {
     Evaluated {
         reply: Reply { kind: Some(kind) },
         procedure: None,

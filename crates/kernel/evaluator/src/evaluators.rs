@@ -4,7 +4,6 @@ use std::hash::{DefaultHasher, Hash as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_catalog::timer_controls::TimerControls;
 use cirrus_catalog::{ANY_INDEX, CATALOG_SHARD, CatalogHandle};
 use cirrus_diagnosis::{KilledAttempt, Monitor};
 use cirrus_kv::Transaction;
@@ -108,14 +107,6 @@ impl Evaluators {
     /// Returns a watcher with which a cache learns that users were erased.
     pub fn erasures(&self) -> Erasures {
         self.context.erasures()
-    }
-
-    /// Returns the pauses and jobs of timers, according to this node's catalog.
-    ///
-    /// # Errors
-    /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
-    pub fn timer_controls(&self) -> Result<Arc<TimerControls>, Failure> {
-        self.context.catalog.current()?.timer_controls()
     }
 
     /// Returns the rights and keys that are in force.

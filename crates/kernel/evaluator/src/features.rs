@@ -7,19 +7,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cirrus_catalog::Found;
 use cirrus_diagnosis::Monitor;
-use cirrus_kv::{Savepoint, Transaction};
+use cirrus_kv::{Savepoint, Transaction, View};
 use cirrus_lua::{SqlOutcome, SqlRequest};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    Command, Lock, Query, Reply, RestoreUser, SweepOutcome, query_result, reply,
+    Command, Lock, Query, Reply, RestoreUser, SweepOutcome, query, query_result, reply,
 };
 use cirrus_proto::v1::{CallRequest, DatabaseEffect};
 use cirrus_quarantine::Leak;
-use cirrus_replication::{Attempt, Shard};
+use cirrus_replication::{Attempt, Outcome, Shard};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::calls::Callee;
+use crate::evaluator::ShardEvaluator;
 use crate::reads::{CommandRead, ReadRun};
 
 /// All that is attached to a node's evaluators. With the default, they serve keys and procedures.
@@ -27,6 +28,8 @@ use crate::reads::{CommandRead, ReadRun};
 pub struct Attachments {
     /// Further kinds of commands and queries.
     pub features: Vec<Arc<dyn Feature>>,
+    /// The same, for features that keep nothing in memory.
+    pub stateless_features: StatelessFeatures,
     /// What learns of each call.
     pub call_observer: Option<Arc<dyn CallObserver>>,
 }
@@ -136,6 +139,41 @@ pub trait ShardFeature: Send {
         None
     }
 }
+
+/// A feature that keeps nothing in a shard's executor, and whose commands may call procedures.
+/// Unlike a [`ShardFeature`], it costs the core's commands nothing. Its methods return `None` for
+/// the requests of others.
+pub trait StatelessFeature: Sync {
+    /// Evaluates a command of any shard, including the catalog. The caller's rights and the request
+    /// id have been checked.
+    fn evaluate(
+        &self,
+        evaluator: &mut ShardEvaluator,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+    ) -> Option<Outcome>;
+
+    /// Answers a query with [`Source::State`](cirrus_kv::Source::State).
+    fn answer(
+        &self,
+        _query: &query::Kind,
+        _view: &dyn View,
+    ) -> Option<Result<query_result::Kind, Failure>> {
+        None
+    }
+
+    /// Amends what the restore of a user has written since `start`.
+    fn finish_restore(
+        &self,
+        _evaluator: &ShardEvaluator,
+        _transaction: &mut Transaction<'_>,
+        _start: Savepoint,
+    ) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+pub(crate) type StatelessFeatures = &'static [&'static dyn StatelessFeature];
 
 /// What the core's own commands need of users' databases.
 pub trait DatabaseEngine: Leak + Send {

@@ -1,4 +1,4 @@
-//! Evaluates a shard's commands and queries: keys, procedures, timers and schedules.
+//! Evaluates a shard's commands and queries: keys, procedures and schedules.
 //!
 //! This crate owns the evaluator that every shard's executor calls (`evaluator`), procedure calls
 //! (`calls`) and their admission (`governor`), and reads of a replica (`reads`). It also decides
@@ -40,14 +40,15 @@ mod token_bucket;
 pub use caller_scope::CallerScope;
 pub use calls::read_recorder::READ_USERS_MAX;
 pub use calls::test_roles::test_roles;
-pub use calls::{CallId, Callee, ErrorGroups, Origin, last_of, not_read_only};
+pub use calls::{CallId, CallRunner, Callee, ErrorGroups, Origin, last_of, not_read_only};
 pub use cirrus_lua::lua_heap_bytes;
 pub use context::{EvaluatorSettings, NodeContext};
 pub use erasures::Erasures;
-pub use evaluator::failure_reply;
+pub use evaluator::{ShardEvaluator, evaluated, failure_reply};
 pub use evaluators::Evaluators;
 pub use features::{
     Answer, AttachedDatabases, Attachments, CallObserver, DatabaseEngine, Feature, ShardFeature,
+    StatelessFeature,
 };
 pub use pool::ReadPool;
 pub use procedure_settings::ProcedureSettings;

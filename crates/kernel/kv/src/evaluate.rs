@@ -2,14 +2,14 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ChangeUserTimers, Command, Reply, SweepOutcome, reply};
+use cirrus_proto::internal::v1::{Command, Reply, reply};
 use cirrus_proto::v1::{SqlExecuteRequest, SqlExecuteResponse};
 
 use crate::commands::batch::evaluate_batch;
 use crate::commands::{item, single_key, transact};
 use crate::transactions::commits;
 use crate::users::tag_index;
-use crate::{Transaction, archiving, backfill_marks, split, sweep, timers};
+use crate::{Transaction, archiving, backfill_marks, split, sweep};
 
 /// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to
 /// the transaction, and returns its reply. If the command fails, the transaction stays as it was.
@@ -68,9 +68,6 @@ fn run(
         Some(Kind::SweepExpired(request)) => {
             reply::Kind::Sweep(sweep::sweep(request, transaction)?)
         }
-        Some(Kind::ChangeTimers(command)) => {
-            reply::Kind::Sweep(change_timers(command, transaction)?)
-        }
         Some(Kind::SweepBackfillMarks(request)) => {
             reply::Kind::Sweep(backfill_marks::sweep(request, transaction)?)
         }
@@ -92,17 +89,4 @@ fn run(
         None => return Err(Failure::invalid_field("kind", "no command is set")),
     };
     Ok(Some(reply))
-}
-
-/// Retries or drops a user's timers. The reply has the form of a sweep's, with the number of
-/// changed timers as `removed`.
-fn change_timers(
-    command: &ChangeUserTimers,
-    transaction: &mut Transaction<'_>,
-) -> Result<SweepOutcome, Failure> {
-    let changed = timers::change(transaction, command)?;
-    Ok(SweepOutcome {
-        removed: changed,
-        more: false,
-    })
 }

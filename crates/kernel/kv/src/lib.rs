@@ -29,8 +29,7 @@
 //!   ([`revisions`]), and for those of other shards' [`transactions`].
 //! - A request with an id takes effect at most once while the client's session is kept
 //!   ([`sessions`]).
-//! - Each scheduled call runs at most once ([`schedules`]), and so does each timer and each message
-//!   ([`timers`]).
+//! - Each scheduled call runs at most once ([`schedules`]).
 //! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and
 //!   counters. The proposer adds [`ShardHead::effect`] once to each proposal. It may do the same
 //!   for the sessions ([`sessions::OpenSessions`]).

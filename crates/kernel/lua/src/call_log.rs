@@ -47,7 +47,8 @@ const LINES_MAX: usize = 100;
 pub struct CallLog<'a> {
     /// The library that was called.
     pub library: &'a str,
-    pub(crate) version: u64,
+    /// Its version.
+    pub version: u64,
     /// The function that was called.
     pub function: &'a str,
     sink: Option<&'a dyn LogSink>,

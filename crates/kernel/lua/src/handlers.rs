@@ -1,8 +1,12 @@
 //! Decides which functions may handle timers and messages.
 
+use std::any::Any;
+
+use bytes::Bytes;
 use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, Trigger};
 use cirrus_proto::{Failure, Reason};
 
+use crate::api::pure::Context;
 use crate::declarations::VARIADIC;
 
 /// Knows the functions that a call may name in `timer.set` and `send`.
@@ -11,16 +15,22 @@ pub trait Handlers: std::fmt::Debug {
     /// call may have it called with this key.
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure>;
 
-    /// Returns the tokens of the operators' drops that are running, and must spare what the call
-    /// stores.
-    fn running_drops(&self) -> Result<Vec<u64>, Failure> {
-        Ok(Vec::new())
+    /// Returns the `CatalogSnapshot` of the running call, whose crate depends on this one. `None`
+    /// outside a cluster.
+    fn catalog(&self) -> Option<&dyn Any> {
+        None
     }
+}
 
-    /// Fails unless the cluster has reached a feature level.
-    fn require_level(&self, _needed: u32) -> Result<(), Failure> {
-        Ok(())
-    }
+/// What a call needs to store calls of handlers.
+#[derive(Clone, Copy)]
+pub struct HandlerAccess<'a> {
+    /// The functions that it may name.
+    pub handlers: &'a dyn Handlers,
+    /// Converts the values for them.
+    pub context: &'a Context,
+    /// The call's key, whose user owns what is stored.
+    pub key: &'a Bytes,
 }
 
 /// Checks that a function may be called by a timer, by a message or, with `Trigger::Unspecified`,

@@ -96,7 +96,7 @@ pub use vm::heap::lua_heap_bytes;
 /// What is needed to write the functions of an [`Extension`].
 pub mod extension {
     pub use crate::api::extension::ExtensionState;
-    pub use crate::api::kv::get;
+    pub use crate::api::kv::{get, whole_number};
     pub use crate::api::log::write as write_line;
     pub use crate::api::pure::list;
     pub use crate::api::{
@@ -105,7 +105,10 @@ pub mod extension {
     };
     pub use crate::compiling::{Levels, Safepoints, bytecode};
     pub use crate::errors::call_memory;
+    pub use crate::handlers::HandlerAccess;
+    pub use crate::library::is_export_name;
     pub use crate::text::{integer, refused_integer, text, type_name};
+    pub use crate::values::for_handler;
     pub use crate::vm::budget::CpuBudget;
     pub use crate::vm::machine::run_prelude;
     pub use crate::vm::value_stack::create_string;

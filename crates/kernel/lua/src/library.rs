@@ -73,7 +73,7 @@ pub fn check_library_name(name: &str) -> Result<(), Failure> {
 
 /// Whether a function with this name can be exported. Names that begin with `_` are private, and
 /// `require` belongs to the sandbox.
-pub(crate) fn is_export_name(name: &str) -> bool {
+pub fn is_export_name(name: &str) -> bool {
     if name == "require" || name.len() > NAME_CHARACTERS_MAX {
         return false;
     }

@@ -16,13 +16,13 @@ use crate::KeyScope;
 use crate::api::caller::Identity;
 use crate::api::extension::{ActiveExtensions, Extensions};
 use crate::api::sql::Sql;
-use crate::api::timers::Timers;
 use crate::api::{Access, RaisedFailure};
 use crate::call_log::{CallLog, LogSink};
 use crate::control::CallControl;
 use crate::databases::SqlDatabases;
 use crate::declarations::function_not_found;
 use crate::errors::{LuaErrorKind, ScriptError, call_killed, call_memory, call_timeout, classify};
+use crate::handlers::HandlerAccess;
 use crate::instance::{Export, Instance, Loaded, Sharing};
 use crate::invocation::{CallOutcome, CallResult, Invocation};
 use crate::library::{LibrarySource, compile};
@@ -319,7 +319,7 @@ impl Runtime {
             principal: invocation.principal,
             context: machine.context(),
         });
-        access.timers = invocation.handlers.map(|handlers| Timers {
+        access.handlers = invocation.handlers.map(|handlers| HandlerAccess {
             handlers,
             context: machine.context(),
             key: invocation.key,

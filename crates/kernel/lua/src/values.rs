@@ -121,7 +121,7 @@ pub fn from_lua(
 }
 
 /// Like [`from_lua`], for the value of a timer or a message.
-pub(crate) fn for_handler(
+pub fn for_handler(
     context: &Context,
     lua: &Lua,
     value: &Value,

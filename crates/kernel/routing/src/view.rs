@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cirrus_catalog::timer_controls::TimerControls;
 use cirrus_catalog::{self as catalog, CatalogSnapshot, KnownNode};
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::internal::v1::command::Kind;
@@ -308,15 +307,6 @@ impl ClusterView {
     /// Returns what this node has last read from the catalog.
     pub fn snapshot(&self) -> ClusterSnapshot {
         self.snapshot.read().clone()
-    }
-
-    /// Returns the pauses and jobs of timers. Unlike the snapshot, they are never older than those
-    /// by which this node's shards decide.
-    ///
-    /// # Errors
-    /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
-    pub fn timer_controls(&self) -> Result<Arc<TimerControls>, Failure> {
-        self.evaluators.timer_controls()
     }
 
     /// Returns the catalog as far as this node has applied it. Fails with NOT_READY before the node

@@ -15,6 +15,7 @@ use cirrus_quarantine::Quarantine;
 use cirrus_redis_evaluator::RedisFeature;
 use cirrus_shadows::Shadows;
 use cirrus_sql_evaluator::{SqlFeature, SqliteSchemas};
+use cirrus_timers::TimerFeature;
 
 pub(super) const LINTER: Linter = Linter {
     library: |source| lint(source).into_iter().map(lint_warning).collect(),
@@ -40,6 +41,7 @@ impl FeatureEvaluators {
     pub(super) fn attachments(&self) -> Attachments {
         Attachments {
             features: vec![self.redis.clone(), self.sql.clone()],
+            stateless_features: &[&TimerFeature],
             call_observer: Some(self.shadows.clone()),
         }
     }

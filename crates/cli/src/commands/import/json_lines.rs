@@ -181,7 +181,7 @@ impl JsonLines {
             }
             Line::Timer(line) | Line::Message(line) => {
                 let timer = line.into_timer()?;
-                cirrus_kv::timers::check_imported(&timer).map_err(|failure| failure.message)?;
+                cirrus_timer_engine::check_imported(&timer).map_err(|failure| failure.message)?;
                 self.exports.note(&timer);
                 Ok(Some(Item::Timer(Box::new(timer))))
             }

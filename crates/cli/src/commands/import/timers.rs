@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_client::v1::{ImportTimersRequest, PauseTimersRequest, Timer, TimerPause};
 use cirrus_client::{Client, ClientError, Failure};
-use cirrus_kv::timers::IMPORT_MARK_LIFETIME;
+use cirrus_kv::timers::import_marks::IMPORT_MARK_LIFETIME;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 

@@ -1,5 +1,6 @@
 //! Checks the handlers that a call names when it sets a timer or sends a message.
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 
@@ -40,13 +41,8 @@ impl fmt::Debug for CatalogHandlers<'_> {
 }
 
 impl Handlers for CatalogHandlers<'_> {
-    fn running_drops(&self) -> Result<Vec<u64>, Failure> {
-        let controls = self.catalog.timer_controls()?;
-        Ok(controls.holds.drop_tokens())
-    }
-
-    fn require_level(&self, needed: u32) -> Result<(), Failure> {
-        self.catalog.require_level(needed)
+    fn catalog(&self) -> Option<&dyn Any> {
+        Some(&**self.catalog)
     }
 
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure> {

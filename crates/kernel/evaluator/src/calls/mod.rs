@@ -24,5 +24,5 @@ pub(crate) use self::controls::{CallControls, RuntimeId};
 pub use self::error_groups::ErrorGroups;
 pub use self::log_book::last_of;
 pub(crate) use self::log_book::{LogBook, describe, kept_messages};
-pub(crate) use self::runner::CallRunner;
+pub use self::runner::CallRunner;
 pub(crate) use self::version_counts::VersionCounts;

@@ -50,7 +50,7 @@ const OVERDRAFT_CPU_LIMITS: u64 = 25;
 const COLD_PROCEDURES_MAX: usize = 256;
 
 /// A Luau runtime, together with everything that its calls need except the shard's data.
-pub(crate) struct CallRunner {
+pub struct CallRunner {
     shard_id: u32,
     runtime: Runtime,
     lines: Arc<RunnerLines>,
@@ -216,8 +216,8 @@ impl CallRunner {
         Ok(callee.library_version())
     }
 
-    /// Returns the library version that [`Self::handle`] would run now; `None` if there is none.
-    pub(crate) fn version_of_handler(
+    /// Returns the library version that a timer's handler would run now; `None` if there is none.
+    pub fn version_of_handler(
         &self,
         timer: &Timer,
         transaction: &Transaction<'_>,
@@ -232,7 +232,7 @@ impl CallRunner {
     }
 
     /// Drops the seed that a message's discarded run has left, since another shard has got it.
-    pub(crate) fn forget_seed(&mut self, message: &Timer) {
+    pub fn forget_seed(&mut self, message: &Timer) {
         self.handler_seeds.forget(message.id.encode_to_vec());
     }
 

@@ -116,7 +116,7 @@ impl ShardEvaluator {
         transaction: &Transaction<'_>,
     ) -> Result<Option<BackfillRecord>, Failure> {
         let required_index = transaction.head().catalog_index;
-        let catalog = self.catalog.snapshot(required_index, CATALOG_WAIT)?;
+        let catalog = self.node.catalog.snapshot(required_index, CATALOG_WAIT)?;
         let found = catalog.read(|reads| backfills::find(reads, request.backfill_id))?;
         Ok(found.filter(|record| {
             record.backfill.state() == BackfillState::Running

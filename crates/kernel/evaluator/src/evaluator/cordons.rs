@@ -19,16 +19,13 @@ use cirrus_kv::tables::{self, owner_of};
 use cirrus_kv::{Savepoint, Transaction, describe};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, CordonUsers, Done, TimerTurn, reply};
+use cirrus_proto::internal::v1::{Command, CordonUsers, Done, reply};
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::{Evaluated, Outcome};
 use tokio::time::Instant;
-
-use super::evaluated;
 
 /// How many revoked restores are remembered. Each gives up at the first step that is refused.
 const REVOKED_MAX: usize = 1024;
-/// How long a refused request or a cordoned user's timer waits before it is tried again.
+/// How long a refused request waits before it is tried again.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The cordons in one shard.
@@ -114,23 +111,19 @@ impl Cordons {
         }
     }
 
-    /// Returns the outcome of a command that must not begin: one that runs a cordoned user's timer
-    /// or message, or locks such a user for another shard. Drops the cordons that have lapsed.
+    /// Drops the cordons that have lapsed, and refuses a command that locks a cordoned user for
+    /// another shard.
     #[cold]
-    pub(super) fn intercept(&mut self, command: &Command) -> Option<Outcome> {
+    pub(super) fn check_begin(&mut self, command: &Command) -> Result<(), Failure> {
         let now = Instant::now();
         self.standing.retain(|_, cordon| now < cordon.lapses_at);
 
-        match &command.kind {
-            Some(Kind::RunTimer(run)) if self.contains(&run.id.as_ref()?.user) => {
-                Some(Ok(paused_turn()))
-            }
-            Some(Kind::Lock(lock)) => {
-                let user = lock.users.iter().find(|user| self.contains(user))?;
-                Some(Err(refusal(user)))
-            }
-            _ => None,
+        if let Some(Kind::Lock(lock)) = &command.kind
+            && let Some(user) = lock.users.iter().find(|user| self.contains(user))
+        {
+            return Err(refusal(user));
         }
+        Ok(())
     }
 
     /// Refuses a command that has written to several users since `start`, if one of them is
@@ -163,28 +156,11 @@ impl Cordons {
         }
     }
 
-    fn contains(&self, user: &[u8]) -> bool {
+    pub(super) fn contains(&self, user: &[u8]) -> bool {
         self.standing
             .values()
             .any(|cordon| cordon.users.contains(user))
     }
-}
-
-/// Returns the reply for a timer or a message that has met a cordon. That is no fault of its own,
-/// so it stays as it is, and its user waits for a moment.
-pub(super) fn paused_turn() -> Evaluated {
-    let turn = TimerTurn {
-        pause_ms: PAUSE.as_millis() as u64,
-        ..TimerTurn::default()
-    };
-    evaluated(reply::Kind::TimerTurn(turn))
-}
-
-/// Ends the turn of a timer whose handler [`Cordons::check_writes`] has refused, and takes back
-/// what the handler has written since `start`.
-pub(super) fn pause_handler(transaction: &mut Transaction<'_>, start: Savepoint) -> Evaluated {
-    transaction.rollback_to(start);
-    paused_turn()
 }
 
 fn refusal(user: &[u8]) -> Failure {
@@ -196,8 +172,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use cirrus_kv::MemoryShard;
-    use cirrus_proto::internal::v1::{Lock, RunTimer};
-    use cirrus_proto::v1::{BatchRequest, TimerId};
+    use cirrus_proto::internal::v1::Lock;
+    use cirrus_proto::v1::BatchRequest;
 
     use super::*;
 
@@ -236,17 +212,6 @@ mod tests {
         }))
     }
 
-    fn run_timer(user: &'static str) -> Command {
-        let id = TimerId {
-            user: user.into(),
-            ..TimerId::default()
-        };
-        Command::own(Kind::from(RunTimer {
-            id: Some(id),
-            ..RunTimer::default()
-        }))
-    }
-
     #[test]
     fn a_cordoned_user_is_only_written_alone_until_it_is_restored() {
         let mut cordons = cordons_around("ada");
@@ -258,18 +223,6 @@ mod tests {
         assert!(!may_write(&cordons, &["bob", "{ada}.a"]));
         cordons.lift(RESTORE_ID, b"ada");
         assert!(may_write(&cordons, &["bob", "{ada}.a"]));
-    }
-
-    #[test]
-    fn a_timer_that_has_written_to_a_cordoned_user_pauses_and_leaves_nothing() {
-        let shard = MemoryShard::default();
-        let mut transaction = shard.begin();
-        let start = transaction.savepoint();
-        transaction.put("ada".into(), Bytes::new(), 0, 0).unwrap();
-
-        let reply = pause_handler(&mut transaction, start).reply.kind;
-        assert!(matches!(reply, Some(reply::Kind::TimerTurn(turn)) if turn.pause_ms > 0));
-        assert_eq!(transaction.write_set_bytes(), 0);
     }
 
     #[test]
@@ -315,15 +268,13 @@ mod tests {
     }
 
     #[test]
-    fn a_cordoned_users_timers_wait_and_no_shard_locks_it_until_the_cordon_lapses() {
+    fn no_shard_locks_a_cordoned_user_until_the_cordon_lapses() {
         let mut cordons = cordons_around("ada");
-        assert!(matches!(cordons.intercept(&lock("ada")), Some(Err(_))));
-        assert!(matches!(cordons.intercept(&run_timer("ada")), Some(Ok(_))));
-        assert!(cordons.intercept(&lock("bob")).is_none());
-        assert!(cordons.intercept(&run_timer("bob")).is_none());
+        assert!(cordons.check_begin(&lock("ada")).is_err());
+        assert!(cordons.check_begin(&lock("bob")).is_ok());
 
         cordons.standing.get_mut(&RESTORE_ID).unwrap().lapses_at = Instant::now();
-        assert!(cordons.intercept(&lock("ada")).is_none());
+        assert!(cordons.check_begin(&lock("ada")).is_ok());
         assert!(cordons.is_empty());
     }
 }

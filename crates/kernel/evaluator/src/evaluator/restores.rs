@@ -115,7 +115,7 @@ impl ShardEvaluator {
     /// whose `user` is empty, which drops the caches that all users share.
     pub(super) fn forget_erased(&mut self, user: &[u8]) {
         if !user.is_empty() {
-            self.stored.forget(self.shard_id, user);
+            self.node.stored.forget(self.shard_id, user);
             return;
         }
 
@@ -126,7 +126,7 @@ impl ShardEvaluator {
 
     /// Replaces the users who wait for a restore.
     pub(super) fn cordon_users(&mut self, command: &CordonUsers) -> Result<reply::Kind, Failure> {
-        let catalog = self.catalog.current()?;
+        let catalog = self.node.catalog.current()?;
         let job_ids = catalog.read(|reads| user_restores::running_ids(reads))?;
         self.cordons.replace(command, &job_ids)
     }
@@ -143,7 +143,7 @@ impl ShardEvaluator {
             return Ok(());
         }
         let index = transaction.head().catalog_index;
-        let catalog = self.catalog.snapshot(index, CATALOG_WAIT)?;
+        let catalog = self.node.catalog.snapshot(index, CATALOG_WAIT)?;
         catalog
             .read(|reads| user_restores::check_attempt(reads, command.restore_id, command.attempt))
     }
@@ -163,7 +163,7 @@ impl ShardEvaluator {
             restore_id,
             ..
         } = command;
-        if self.rights.erasures_of(user)? != *erasures {
+        if self.node.rights.erasures_of(user)? != *erasures {
             return Err(Failure::erased_during_restore());
         }
         self.cordons.check_not_revoked(*restore_id)?;
@@ -192,7 +192,9 @@ impl ShardEvaluator {
                 }
                 if let Some(restored_timers) = &restored.timers {
                     timers::restore::replace(user, restored_timers, transaction)?;
-                    super::timers::spare_from_drops(self, transaction, before)?;
+                }
+                for feature in self.stateless_features {
+                    feature.finish_restore(self, transaction, before)?;
                 }
 
                 // A run that has met a lock is repeated later.

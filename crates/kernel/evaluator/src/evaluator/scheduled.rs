@@ -34,8 +34,11 @@ impl ShardEvaluator {
     ) -> Result<Evaluated, Failure> {
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;
-        let slots = self.catalog.slots_of(self.shard_id, transaction.head())?;
-        let catalog = self.catalog.snapshot(required, CATALOG_WAIT)?;
+        let slots = self
+            .node
+            .catalog
+            .slots_of(self.shard_id, transaction.head())?;
+        let catalog = self.node.catalog.snapshot(required, CATALOG_WAIT)?;
         let catalog_index = catalog.applied_next.saturating_sub(1);
         let schedule =
             catalog.read(|reads| cirrus_catalog::schedules::find(reads, &request.name))?;
@@ -101,7 +104,7 @@ impl ShardEvaluator {
         };
         // If the quarantine aborts the call, nothing can be written, so this fails and the tick is
         // retried. The check then refuses it, and that refusal is recorded as its outcome.
-        let ticked = match self.quarantine.check(&suspect) {
+        let ticked = match self.node.quarantine.check(&suspect) {
             Ok(()) => self.supervised(&suspect, |this| {
                 let databases = databases_of(&mut this.features);
                 this.calls
@@ -118,13 +121,16 @@ impl ShardEvaluator {
         };
 
         if !transaction.is_discarded() {
-            self.quarantine.monitor().note_handler_run(&HandlerRun {
-                method: "schedule",
-                procedure: &schedule.procedure,
-                key: &schedule.key,
-                took: began.elapsed(),
-                failure: outcome.as_ref().err(),
-            });
+            self.node
+                .quarantine
+                .monitor()
+                .note_handler_run(&HandlerRun {
+                    method: "schedule",
+                    procedure: &schedule.procedure,
+                    key: &schedule.key,
+                    took: began.elapsed(),
+                    failure: outcome.as_ref().err(),
+                });
         }
 
         let run = ScheduleRun {

@@ -58,7 +58,8 @@ impl ShardEvaluator {
 
         if let Some(Client { caller, claim, .. }) = client {
             let is_written = true;
-            self.shares
+            self.node
+                .shares
                 .charge_bytes(claim, transaction.write_set_bytes(), is_written);
             redact(command, caller, &policy, &mut evaluated.reply);
         }
@@ -98,7 +99,7 @@ impl ShardEvaluator {
         } else {
             CATALOG_WAIT
         };
-        match self.rights.for_command(transaction.head(), wait) {
+        match self.node.rights.for_command(transaction.head(), wait) {
             Err(failure) if failure.reason == Reason::NotReady && is_thread_shared => {
                 Err(transaction.defer(Deferral::OwnThread))
             }
@@ -119,13 +120,14 @@ impl ShardEvaluator {
         let Principal::Client(caller) = command.principal() else {
             return Ok(None);
         };
-        self.rights
+        self.node
+            .rights
             .check_quietly(policy, caller, |check| needs::of_command(command, check))?;
 
         let claim = Claim::of_command(command);
         let is_measured = is_measured(cost, transaction);
         if is_measured && !is_exempt_from_debt(command, transaction, attempt) {
-            self.shares.check_debt(claim)?;
+            self.node.shares.check_debt(claim)?;
         }
         Ok(Some(Client {
             caller,
@@ -150,7 +152,7 @@ impl ShardEvaluator {
 
         let outcome = match client {
             Some(client) if client.is_measured => {
-                let shares = self.shares.clone();
+                let shares = self.node.shares.clone();
                 shares.measure(client.claim, || self.run(command, transaction))
             }
             _ => self.run(command, transaction),
@@ -160,7 +162,8 @@ impl ShardEvaluator {
             && !client.is_measured
         {
             let is_written = false;
-            self.shares
+            self.node
+                .shares
                 .charge_bytes(client.claim, transaction.read_bytes(), is_written);
         }
 
@@ -191,7 +194,7 @@ impl ShardEvaluator {
             Ok(Admission::Repeat(reply)) => Ok(Some(reply)),
             Err(failure) => {
                 if sessions::is_out_of_order(&failure) {
-                    self.shares.refund(Claim::of_command(command));
+                    self.node.shares.refund(Claim::of_command(command));
                 }
                 Err(failure)
             }

@@ -14,7 +14,7 @@ impl ShardEvaluator {
     /// Checks what a command has written since `start`, and counts it. A check may defer the
     /// command or refuse it, and the writes must then be dropped.
     #[inline]
-    pub(super) fn accept_writes(
+    pub fn accept_writes(
         &mut self,
         command: &Command,
         policy: &Policy,
@@ -30,7 +30,7 @@ impl ShardEvaluator {
         }
 
         if let Some(growth) = growth {
-            self.stored.count(self.shard_id, &growth);
+            self.node.stored.count(self.shard_id, &growth);
         }
         Ok(())
     }
@@ -59,7 +59,7 @@ impl ShardEvaluator {
             && caller.is_guest
             && let Some(guest) = caller.end_user()
         {
-            self.stored.check_guest_call(
+            self.node.stored.check_guest_call(
                 self.shard_id,
                 policy,
                 guest,
@@ -69,7 +69,7 @@ impl ShardEvaluator {
             )?;
         }
         if rule != QuotaRule::CountedOnly {
-            self.stored.check(self.shard_id, &growth)?;
+            self.node.stored.check(self.shard_id, &growth)?;
         }
         Ok(Some(growth))
     }

@@ -23,7 +23,7 @@ use super::calls::ReadCalls;
 use super::disk::read_on_pool;
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
-use crate::features::{Attachments, not_attached};
+use crate::features::{Attachments, StatelessFeatures, not_attached};
 use crate::pool::ReadPool;
 use crate::quotas::{Claim, Shares};
 use crate::rights::Rights;
@@ -210,9 +210,10 @@ impl Reader {
             ReadTime::Now => shard.clock().now().now_ms,
             ReadTime::Stored => 0,
         };
+        let features = self.attachments.stateless_features;
         let read_timed = move |shard_id, view: &dyn View, query: &Query, limits: &Limits| {
             let expiry = ExpiryCheck::at(now_ms);
-            let result = query_state(shard_id, view, query, &expiry, limits);
+            let result = query_state(features, shard_id, view, query, &expiry, limits);
             Timed {
                 answer: result.map(ReadOutcome::Done),
                 relies_on_clock: expiry.latest_ms() > 0,
@@ -285,6 +286,7 @@ pub async fn await_consistency(
 
 /// Answers a query that needs neither a procedure nor a database.
 fn query_state(
+    features: StatelessFeatures,
     shard_id: u32,
     view: &dyn View,
     query: &Query,
@@ -316,8 +318,12 @@ fn query_state(
         Some(Kind::ListUsers(request)) => {
             query_result::Kind::ListUsers(cirrus_kv::users::list(view, request)?)
         }
-        Some(Kind::Timers(request)) => {
-            query_result::Kind::Timers(cirrus_kv::timers::list(view, request)?)
+        Some(kind)
+            if let Some(answer) = features
+                .iter()
+                .find_map(|feature| feature.answer(kind, view)) =>
+        {
+            answer?
         }
         Some(kind) if shard_id == CATALOG_SHARD => CatalogEvaluator::answer(kind, view)?,
         _ => {

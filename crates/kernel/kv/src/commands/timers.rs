@@ -1,6 +1,6 @@
-//! Describes the commands that run and change timers and messages. All are safe to repeat.
+//! Describes the commands that run and change timers and messages. All are safe to repeat. The
+//! feature that evaluates them checks their fields.
 
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
     ChangeUserTimers, ControlTimers, DeliverMessages, ImportUserTimers, RunTimer,
 };
@@ -43,10 +43,6 @@ impl Internal for DeliverMessages {
     fn scope(&self) -> Scope<'_> {
         Scope::Slots(self.slots)
     }
-
-    fn check(&self) -> Result<(), Failure> {
-        crate::timers::batch::check(self)
-    }
 }
 
 impl Internal for AdvanceTimers {
@@ -63,13 +59,6 @@ impl Internal for ChangeUserTimers {
     fn scope(&self) -> Scope<'_> {
         Scope::Keys(&self.user, &[])
     }
-
-    fn check(&self) -> Result<(), Failure> {
-        match &self.request {
-            Some(request) => crate::timers::check_change(request),
-            None => Ok(()),
-        }
-    }
 }
 
 impl Internal for ImportUserTimers {
@@ -80,13 +69,6 @@ impl Internal for ImportUserTimers {
 
     fn scope(&self) -> Scope<'_> {
         Scope::Keys(&self.user, &[])
-    }
-
-    fn check(&self) -> Result<(), Failure> {
-        match &self.request {
-            Some(request) => crate::timers::check_import(&self.user, request),
-            None => Err(Failure::invalid_internal_field("request", "must be set")),
-        }
     }
 }
 

@@ -37,11 +37,11 @@ pub struct ShardHead {
     /// So a shard that had such values at its split keeps reading each key before overwriting it.
     pub expiring_values: u64,
     /// No timer or message is due before this time, in Unix milliseconds. 0: none is due at any
-    /// time. Each new entry of the due index lowers it, and only [`crate::timers::advance`] raises
-    /// it.
+    /// time. Each new entry of the due index lowers it, and only
+    /// [`Transaction::set_next_timer`](crate::Transaction::set_next_timer) raises it.
     pub next_timer_ms: u64,
-    /// The [fingerprint](crate::timers::Holds::fingerprint) of the holds because of which
-    /// `next_timer_ms` has passed entries that are due. 0: it has passed none.
+    /// The fingerprint of the pauses and drops because of which `next_timer_ms` has passed entries
+    /// that are due. 0: it has passed none.
     pub timer_holds: u64,
     /// Whether the index of failed timers and messages has ever had an entry.
     pub has_timer_failures: bool,

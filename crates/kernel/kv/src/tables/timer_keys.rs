@@ -38,7 +38,7 @@ const IMPORT_MARKS: u8 = 5;
 
 /// The due time of a timer or a message that has no entry in the due index. The index of failures
 /// lies under this time.
-pub(crate) const NOT_DUE: u64 = 0;
+pub const NOT_DUE: u64 = 0;
 
 /// Length of the time in a key of an index.
 const DUE_TIME_BYTES: usize = size_of::<u64>();
@@ -50,13 +50,14 @@ pub fn is_timer_entry(table: Table, key: &[u8]) -> bool {
 }
 
 /// Returns the common prefix of a user's records.
-pub(crate) fn user_prefix(user: &[u8]) -> Vec<u8> {
+pub fn user_prefix(user: &[u8]) -> Vec<u8> {
     let mut key = vec![RECORDS];
     push_string(&mut key, user);
     key
 }
 
-pub(crate) fn usage_key(user: &[u8]) -> Bytes {
+/// Returns the key of the sums of a user's timers and messages.
+pub fn usage_key(user: &[u8]) -> Bytes {
     [&user_prefix(user)[..], &[USAGE]].concat().into()
 }
 
@@ -98,7 +99,7 @@ pub fn record_key(id: &TimerId) -> Bytes {
 }
 
 /// Returns the first key of the due index that has this time or a later one.
-pub(crate) fn due_from(due_at_ms: u64) -> Vec<u8> {
+pub fn due_from(due_at_ms: u64) -> Vec<u8> {
     [&[DUE][..], &due_at_ms.to_be_bytes()].concat()
 }
 
@@ -117,13 +118,13 @@ pub(crate) fn failure_key(id: &TimerId) -> Bytes {
 }
 
 /// Returns the timer or the message that a key of the index of failures names.
-pub(crate) fn id_of_failure(key: &[u8]) -> Option<TimerId> {
+pub fn id_of_failure(key: &[u8]) -> Option<TimerId> {
     let from_user = key.strip_prefix(&due_from(NOT_DUE)[..])?;
     id_of_record(&[&[RECORDS][..], from_user].concat())
 }
 
 /// Returns the key that says that a user's timer or message with this hash has been imported.
-pub(crate) fn import_mark_key(user: &[u8], hash: &[u8]) -> Bytes {
+pub fn import_mark_key(user: &[u8], hash: &[u8]) -> Bytes {
     let mut key = user_prefix(user);
     key.push(IMPORT_MARKS);
     key.extend_from_slice(hash);
@@ -157,14 +158,14 @@ pub(crate) fn mark_of_expiry(key: &[u8]) -> Option<Bytes> {
 
 /// Returns the time in a key of the due index; `None` for other keys.
 #[inline]
-pub(crate) fn due_time(key: &[u8]) -> Option<u64> {
+pub fn due_time(key: &[u8]) -> Option<u64> {
     let after_kind = key.strip_prefix(&[DUE])?;
     let due_at_ms = after_kind.first_chunk::<DUE_TIME_BYTES>()?;
     Some(u64::from_be_bytes(*due_at_ms))
 }
 
 /// Returns the timer or the queue that a key of the due index names.
-pub(crate) fn id_of_due(key: &[u8]) -> Option<TimerId> {
+pub fn id_of_due(key: &[u8]) -> Option<TimerId> {
     let after_kind = key.strip_prefix(&[DUE])?;
     let (id, _) = parse(after_kind.get(DUE_TIME_BYTES..)?)?;
     Some(id)

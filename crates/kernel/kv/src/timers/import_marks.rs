@@ -20,7 +20,7 @@ use crate::tables::timer_keys::{
 pub const IMPORT_MARK_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Stores a mark that does not exist yet.
-pub(super) fn add(transaction: &mut Transaction<'_>, mark_key: Bytes) {
+pub fn add(transaction: &mut Transaction<'_>, mark_key: Bytes) {
     let lifetime_ms = IMPORT_MARK_LIFETIME.as_millis() as u64;
     let expires_at_ms = transaction.expiry_after(lifetime_ms);
     let index_key = mark_expiry_key(expires_at_ms, &mark_key);

@@ -2,32 +2,19 @@
 //! sums in step with it.
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
     Effect, StoredMessageQueue, StoredTimer, StoredTimerSummary, StoredTimerUsage, Table,
-    TimerOutcome,
 };
 use cirrus_proto::v1::{self, CallRequest, LuaValue, TimerId, TimerState, Trigger};
-use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
-use super::ATTEMPTS_MAX;
-use super::names::given_name;
 use super::room::{self, Claimant, Fullness};
 use crate::tables::timer_keys::{NOT_DUE, due_key, failure_key, record_key, source_key, usage_key};
 use crate::{Transaction, effect};
 
-/// The pause after the first failure. It doubles with each further one.
-const BACKOFF_MIN_MS: u64 = 1000;
-const BACKOFF_MAX_MS: u64 = 60 * 60 * 1000;
-/// The longest pause after an attempt that does not count. It grows with the delay, since each
-/// attempt writes the record again.
-const POSTPONED_MAX_MS: u64 = 60 * 1000;
-/// That pause is the delay so far, divided by this.
-const POSTPONED_DIVISOR: u64 = 8;
-/// Maximum size of the failure that a record keeps, in bytes: of its message and its details.
-const FAILURE_BYTES_MAX: usize = 4096;
-/// The end of a message that was longer.
-const ELLIPSIS: char = '…';
+/// A qualified name is this prefix, a library, a slash, and the name that the library has given.
+pub const QUALIFIED: &[u8] = b"$cirrus/";
 
 /// A stored timer or message.
 #[derive(Clone, Debug)]
@@ -38,7 +25,8 @@ pub struct Timer {
     pub stored: StoredTimer,
 }
 
-pub(super) fn decode<M: Message + Default>(stored: impl bytes::Buf) -> Result<M, Failure> {
+/// Decodes any of the stored values of timers. Fails with INTERNAL if it is unreadable.
+pub fn decode<M: Message + Default>(stored: impl bytes::Buf) -> Result<M, Failure> {
     M::decode(stored)
         .map_err(|error| Failure::corrupt(format!("cannot decode a stored timer record: {error}")))
 }
@@ -81,10 +69,8 @@ impl Timer {
         Ok(Some(timer))
     }
 
-    pub(crate) fn load(
-        transaction: &Transaction<'_>,
-        id: TimerId,
-    ) -> Result<Option<Timer>, Failure> {
+    /// Returns the timer or the message with this id. Fails like [`Self::due`].
+    pub fn load(transaction: &Transaction<'_>, id: TimerId) -> Result<Option<Timer>, Failure> {
         let stored = read(transaction, &record_key(&id))?;
         Ok(stored.map(|stored| Timer { id, stored }))
     }
@@ -121,7 +107,7 @@ impl Timer {
 
     /// Stores this timer or message in place of `replaced`, and updates the indexes and the user's
     /// usage. Fails with TIMERS_FULL if the user would exceed a limit.
-    pub(super) fn insert(
+    pub fn insert(
         &self,
         transaction: &mut Transaction<'_>,
         replaced: Option<&Timer>,
@@ -194,7 +180,7 @@ impl Timer {
             return Ok(());
         }
 
-        let Some(mut next) = self.next_in_queue(transaction, &queue)? else {
+        let Some(next) = self.next_in_queue(transaction, &queue)? else {
             write(transaction, queue_key, None::<StoredMessageQueue>);
             return Ok(());
         };
@@ -203,9 +189,11 @@ impl Timer {
 
         // A message that is set aside stays so until somebody retries it.
         if !is_set_aside(next.stored.state()) {
-            next.remove_from_indexes(transaction);
-            next.stored.due_at_ms = transaction.now_ms();
-            next.store(transaction);
+            let due = StoredTimer {
+                due_at_ms: transaction.now_ms(),
+                ..next.stored.clone()
+            };
+            next.update(transaction, due);
         }
         Ok(())
     }
@@ -229,70 +217,16 @@ impl Timer {
         Ok(None)
     }
 
-    /// Records a failure of the handler, and schedules the next attempt, or gives up after too
-    /// many. A transient failure does not count as an attempt. Nor does a full queue, which only
-    /// needs time to deliver.
-    pub fn fail(mut self, transaction: &mut Transaction<'_>, failure: Failure) -> TimerOutcome {
-        let counts_as_attempt = failure.is_permanent() && failure.reason != Reason::TimersFull;
-        let now_ms = transaction.now_ms();
-        self.remove_from_indexes(transaction);
-
-        if self.stored.failure.is_none() {
-            self.stored.failing_since_ms = now_ms;
-        }
-        self.stored.failure = Some(shortened(failure.into()));
-        self.stored.state = TimerState::Retrying.into();
-
-        let outcome = if counts_as_attempt {
-            self.count_attempt(now_ms)
-        } else {
-            self.postpone(now_ms)
-        };
-        self.store(transaction);
-        outcome
-    }
-
-    /// Counts a failed attempt, and sets the time of the next one, unless it was the last.
-    fn count_attempt(&mut self, now_ms: u64) -> TimerOutcome {
-        self.stored.attempts += 1;
-        if self.stored.attempts >= ATTEMPTS_MAX {
-            self.stored.state = TimerState::Failed.into();
-            self.stored.due_at_ms = NOT_DUE;
-            return TimerOutcome::SetAside;
-        }
-
-        let doublings = self.stored.attempts - 1;
-        let backoff_ms = (BACKOFF_MIN_MS << doublings).min(BACKOFF_MAX_MS);
-        self.stored.due_at_ms = now_ms + backoff_ms;
-        TimerOutcome::Failed
-    }
-
-    /// Sets the time of the next attempt, after one that does not count. The pause grows with the
-    /// time since the first failure.
-    fn postpone(&mut self, now_ms: u64) -> TimerOutcome {
-        let failing_ms = now_ms.saturating_sub(self.stored.failing_since_ms);
-        let pause_ms = (failing_ms / POSTPONED_DIVISOR).clamp(BACKOFF_MIN_MS, POSTPONED_MAX_MS);
-        self.stored.due_at_ms = now_ms + pause_ms;
-        TimerOutcome::Postponed
-    }
-
-    /// Forgets its failures, and makes it wait like a new one. A message that is not the first of
-    /// its queue becomes due only after the earlier ones.
-    pub(super) fn retry(mut self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
-        let due_at_ms = match queue_of(transaction, &self.id)? {
-            Some(queue) if queue.first_sequence != self.id.sequence => NOT_DUE,
-            Some(_) => transaction.now_ms(),
-            None => self.stored.at_ms.max(transaction.now_ms()),
-        };
+    /// Replaces its record, and its entries in the indexes. The procedure, the key and the value
+    /// must stay, since the user's sums count them.
+    pub fn update(&self, transaction: &mut Transaction<'_>, stored: StoredTimer) {
+        let id = self.id.clone();
+        let updated = Timer { id, stored };
+        debug_assert_eq!(updated.bytes(), self.bytes());
 
         self.remove_from_indexes(transaction);
-        self.stored.state = TimerState::Waiting.into();
-        self.stored.attempts = 0;
-        self.stored.failure = None;
-        self.stored.failing_since_ms = 0;
-        self.stored.due_at_ms = due_at_ms;
-        self.store(transaction);
-        Ok(())
+        updated.add_to_indexes(transaction);
+        write(transaction, record_key(&self.id), Some(updated.stored));
     }
 
     /// Returns the time since which it has been waiting, itself or as the one from which it stems.
@@ -302,19 +236,6 @@ impl Timer {
             0 => self.stored.created_at_ms,
             origin_created_at_ms => origin_created_at_ms,
         }
-    }
-
-    /// Notes that the handler of `origin` has stored it.
-    pub(super) fn note_origin(mut self, transaction: &mut Transaction<'_>, origin: &Timer) {
-        self.stored.origin_created_at_ms = origin.waiting_since_ms();
-        self.store(transaction);
-    }
-
-    /// Notes that the drops with these tokens must leave it alone.
-    pub(super) fn spare(mut self, transaction: &mut Transaction<'_>, drop_tokens: Vec<u64>) {
-        // Its entries in the indexes keep their keys, so none has to be removed.
-        self.stored.spared_by = drop_tokens;
-        self.store(transaction);
     }
 
     /// Converts this timer or message to the form in which lists show it, without its value.
@@ -397,13 +318,6 @@ impl Timer {
         }
     }
 
-    /// Stores its changed record, and its entries in the indexes. The caller has removed the old
-    /// entries before the change.
-    fn store(self, transaction: &mut Transaction<'_>) {
-        self.add_to_indexes(transaction);
-        write(transaction, record_key(&self.id), Some(self.stored));
-    }
-
     /// Returns the size that counts towards its user's limit. No failure changes it.
     pub(super) fn bytes(&self) -> u64 {
         (self.id.name.len()
@@ -429,44 +343,24 @@ impl Timer {
     }
 }
 
+/// Returns the name that a library has given to the timer with this stored name.
+pub fn given_name(stored_name: &Bytes) -> Bytes {
+    let Some(from_library) = stored_name.strip_prefix(QUALIFIED) else {
+        return stored_name.clone();
+    };
+    match from_library.iter().position(|byte| *byte == b'/') {
+        Some(slash) => stored_name.slice_ref(&from_library[slash + 1..]),
+        None => stored_name.clone(),
+    }
+}
+
 /// Whether a timer or a message in this state only runs after somebody has retried it.
-pub(super) fn is_set_aside(state: TimerState) -> bool {
+pub fn is_set_aside(state: TimerState) -> bool {
     matches!(state, TimerState::Failed | TimerState::Paused)
 }
 
-/// Bounds the size of a failure in a record: shortens its message, and keeps the details that fit
-/// behind it. The procedure's own reason is always among them, if it is not too long itself.
-pub(super) fn shortened(mut failure: v1::Failure) -> v1::Failure {
-    const OWN_REASON: &str = "procedure_reason";
-    const REASON_BYTES_MAX: usize = 256;
-
-    let reason_bytes = failure.reason.floor_char_boundary(REASON_BYTES_MAX);
-    failure.reason.truncate(reason_bytes);
-    if failure.message.len() > FAILURE_BYTES_MAX {
-        let kept_max = FAILURE_BYTES_MAX - ELLIPSIS.len_utf8();
-        let message_bytes = failure.message.floor_char_boundary(kept_max);
-        failure.message.truncate(message_bytes);
-        failure.message.push(ELLIPSIS);
-    }
-
-    // Sorted, so that the same details are kept whatever the order of the map.
-    let mut details = Vec::from_iter(std::mem::take(&mut failure.metadata));
-    details.sort();
-
-    let mut bytes_left = FAILURE_BYTES_MAX - failure.message.len();
-    for (name, value) in details {
-        let bytes = name.len() + value.len();
-        let is_own_reason = name == OWN_REASON && value.len() <= REASON_BYTES_MAX;
-        if is_own_reason || bytes <= bytes_left {
-            bytes_left = bytes_left.saturating_sub(bytes);
-            failure.metadata.insert(name, value);
-        }
-    }
-    failure
-}
-
 /// Returns the queue of a message; `None` for a timer.
-pub(super) fn queue_of(
+pub fn queue_of(
     transaction: &Transaction<'_>,
     id: &TimerId,
 ) -> Result<Option<StoredMessageQueue>, Failure> {

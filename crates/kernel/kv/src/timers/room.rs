@@ -41,7 +41,7 @@ const SLACK: u64 = AT_LIMIT / 8;
 /// How much of a limit is used, in thousandths. For a message, this is the highest of four shares:
 /// those of its queue and of its user, by number and by size. A timer has only its user's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fullness(u64);
+pub struct Fullness(u64);
 
 impl Fullness {
     /// Returns the fullness of the place of a timer or a message, before the command has written
@@ -77,7 +77,7 @@ fn read_before<M: Message + Default>(
 
 /// Who wants to store a timer or a message.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Claimant {
+pub enum Claimant {
     /// The call of a client or a schedule.
     Client,
     /// A handler, whose timer or message was in a place with this fullness.
@@ -90,7 +90,7 @@ pub(super) enum Claimant {
 
 impl Claimant {
     /// Returns the claimant of the call that a transaction runs.
-    pub(super) fn of_call(transaction: &Transaction<'_>) -> Claimant {
+    pub fn of_call(transaction: &Transaction<'_>) -> Claimant {
         match transaction.timer_source {
             Some(source) => Claimant::Handler(source),
             None => Claimant::Client,

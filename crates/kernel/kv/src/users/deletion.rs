@@ -11,11 +11,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{
-    Cause, DeleteUserRequest, DeleteUserResponse, LuaValue, TimerId, lua_value,
-};
+use cirrus_proto::v1::{Cause, DeleteUserRequest, DeleteUserResponse, TimerId};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
@@ -24,7 +21,7 @@ use crate::commands::description::has_request_id;
 use crate::state::encoding::decode_value;
 use crate::tables::database_keys::{database_of_entry, entries_prefix, past, set_record_key};
 use crate::tables::{DatabaseId, timer_keys};
-use crate::timers::{self, HandlerCall, Timer, import_marks};
+use crate::timers::{Timer, import_marks};
 use crate::{
     Cost, Description, Properties, Require, Right, Scope, Shards, Space, Transaction, View,
     ViewError, page_sets,
@@ -62,7 +59,7 @@ impl Description for DeleteUserRequest {
 }
 
 /// Checks that a name can be a hash tag. Only then is all of its data in one slot.
-fn check_name(user: &[u8], limits: &Limits) -> Result<(), Failure> {
+pub fn check_name(user: &[u8], limits: &Limits) -> Result<(), Failure> {
     if user.is_empty() {
         return Err(Failure::invalid_field("user", "must not be empty"));
     }
@@ -73,30 +70,8 @@ fn check_name(user: &[u8], limits: &Limits) -> Result<(), Failure> {
     Failure::check_size(Reason::InvalidField, "user", user.len(), limits.key_bytes)
 }
 
-/// Has a user of any shard deleted soon after this transaction, by a timer of that user. The timer
-/// stays due until the last [step](delete_step). `spared_by` is as in [`HandlerCall`].
-/// `requester` is the running procedure, as "library@version.function".
-///
-/// # Errors
-/// INVALID_FIELD; those of [`timers::set`].
-pub fn request_deletion(
-    user: Bytes,
-    requester: String,
-    spared_by: Vec<u64>,
-    transaction: &mut Transaction<'_>,
-) -> Result<(), Failure> {
-    check_name(&user, transaction.limits())?;
-
-    let call = HandlerCall {
-        procedure: DELETION_TIMER.to_owned(),
-        key: user,
-        value: LuaValue::from(requester),
-        spared_by,
-    };
-    timers::set_built_in(transaction, deletion_timer_id(&call.key), call)
-}
-
-fn deletion_timer_id(user: &[u8]) -> TimerId {
+/// Returns the id of the timer that stands for a user's requested deletion.
+pub fn deletion_timer_id(user: &[u8]) -> TimerId {
     TimerId {
         user: Bytes::copy_from_slice(user),
         name: DELETION_TIMER.into(),
@@ -107,22 +82,6 @@ fn deletion_timer_id(user: &[u8]) -> TimerId {
 /// Returns the key in `TABLE_OBJECTS` under which a user's requested deletion is stored.
 pub fn deletion_request_key(user: &[u8]) -> Bytes {
     timer_keys::record_key(&deletion_timer_id(user))
-}
-
-/// Whether a timer's handler is [`delete_step`] instead of a procedure.
-pub fn is_deletion_request(timer: &Timer) -> bool {
-    timer.id.name == DELETION_TIMER && timer.stored.procedure == DELETION_TIMER
-}
-
-/// Returns the procedure that has requested a deletion, and its library's version. An imported
-/// request may name none.
-pub fn requester_of(request: &Timer) -> Option<(String, u64)> {
-    let value = LuaValue::decode(request.stored.value.clone()).ok()?;
-    let Some(lua_value::Kind::Bytes(text)) = value.kind else {
-        return None;
-    };
-    let name = ProcedureName::parse(str::from_utf8(&text).ok()?).ok()?;
-    Some((format!("{}.{}", name.library, name.function), name.version?))
 }
 
 /// Whether a key that a transaction has written to `TABLE_OBJECTS` belongs to the request for a

@@ -10,7 +10,7 @@ use cirrus_kv::tables::database_keys::{
     database_of_entry, entry_key, page_key, page_prefix, set_record_key,
 };
 use cirrus_kv::tables::{DatabaseId, owner_of, tag_keys, timer_keys};
-use cirrus_kv::timers::{self, HandlerCall};
+use cirrus_kv::timers::{Claimant, Timer, enqueue};
 use cirrus_kv::users::{self, UserView, tag_index};
 use cirrus_kv::{
     KeyRange, MemoryShard, Transaction, View, ViewError, Visit, backfill_marks, effect, evaluate,
@@ -18,12 +18,12 @@ use cirrus_kv::{
 };
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    BackfillOutcome, BackfillTagIndex, Command, DropLeftovers, ShardUsers, SplitShard, StoredValue,
-    SweepExpired, Table,
+    BackfillOutcome, BackfillTagIndex, Command, DropLeftovers, ShardUsers, SplitShard, StoredTimer,
+    StoredValue, SweepExpired, Table,
 };
 use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{DeleteUserResponse, ImportTimersRequest, SlotRange, TimerState};
+use cirrus_proto::v1::{DeleteUserResponse, SlotRange, TimerId, TimerState};
 use cirrus_proto::{Failure, Reason};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -81,13 +81,21 @@ fn any_changes() -> impl Strategy<Value = Vec<Change>> {
     prop::collection::vec(change, 0..60)
 }
 
-fn handler_call(key: Bytes) -> HandlerCall {
-    HandlerCall {
+/// Returns a timer of a user, or a message from it if there is a receiver.
+fn timer(user: Bytes, receiver: &str, due_at_ms: u64) -> Timer {
+    let id = TimerId {
+        user: user.slice_ref(routing_key(&user)),
+        name: bytes(if receiver.is_empty() { "name" } else { "" }),
+        receiver: bytes(receiver),
+        sequence: 0,
+    };
+    let stored = StoredTimer {
         procedure: "post.deliver".to_owned(),
-        key,
-        value: Default::default(),
-        spared_by: Vec::new(),
-    }
+        state: TimerState::Waiting.into(),
+        due_at_ms,
+        ..StoredTimer::default()
+    };
+    Timer { id, stored }
 }
 
 impl Change {
@@ -131,14 +139,14 @@ impl Change {
                 PageSet::new(&user, 1).page_key(1),
                 Bytes::new(),
             ),
-            Change::Timer(user) => timers::set(
-                transaction,
-                timers::Setter::new("post"),
-                bytes("name"),
-                soon_ms,
-                handler_call(user),
-            ),
-            Change::Message(sender) => timers::send(transaction, &sender, handler_call(bytes("b"))),
+            Change::Timer(user) => {
+                let timer = timer(user, "", soon_ms);
+                let replaced = Timer::load(transaction, timer.id.clone())?;
+                timer.insert(transaction, replaced.as_ref(), Claimant::Client)
+            }
+            Change::Message(sender) => {
+                enqueue(transaction, timer(sender, "b", soon_ms), Claimant::Client)
+            }
         }
     }
 }
@@ -538,77 +546,6 @@ fn another_users_dbfiles_add_no_work_to_a_list_or_a_deletion() {
         view.seeks.get()
     };
     assert_eq!(seeks_among(100), seeks_among(2));
-}
-
-fn request_deletion(shard: &mut MemoryShard, user: &str) {
-    let request = |transaction: &mut Transaction<'_>| {
-        users::request_deletion(
-            bytes(user),
-            "accounts@1.close".to_owned(),
-            Vec::new(),
-            transaction,
-        )
-    };
-    shard.try_run(request).unwrap();
-}
-
-#[test]
-fn a_restore_brings_back_all_timers_but_a_requested_deletion() {
-    for changes in [vec![], vec![Change::Timer(bytes("a"))]] {
-        let mut shard = indexed_shard(changes);
-        let before = timers::restore::entries_of(&shard.view, b"a");
-        request_deletion(&mut shard, "a");
-
-        assert_ne!(timers::restore::entries_of(&shard.view, b"a"), before);
-        assert_eq!(
-            timers::restore::restorable_entries(&shard.view, b"a").unwrap(),
-            before
-        );
-    }
-}
-
-#[test]
-fn no_procedure_can_stop_a_deletion() {
-    let mut shard = indexed_shard([]);
-    request_deletion(&mut shard, "a");
-
-    let name = bytes("$cirrus.delete_user");
-    let mut transaction = shard.begin();
-    let replaced = timers::set(
-        &mut transaction,
-        timers::Setter::new("post"),
-        name.clone(),
-        1,
-        handler_call(bytes("a")),
-    );
-    assert_eq!(replaced.unwrap_err().reason, Reason::InvalidField);
-    let cancelled = timers::cancel(&mut transaction, &[], &bytes("a"), name);
-    assert_eq!(cancelled.unwrap_err().reason, Reason::InvalidField);
-}
-
-#[test]
-fn an_imported_deletion_waits_for_an_operator() {
-    let mut source = indexed_shard([]);
-    request_deletion(&mut source, "a");
-    let key = users::deletion_request_key(b"a");
-    let request_in = |shard: &MemoryShard| {
-        let record = &shard.view.table(Table::Objects)[&key];
-        timers::restore::timer_in(&key, record)
-            .unwrap()
-            .unwrap()
-            .listed()
-    };
-
-    let import = ImportTimersRequest {
-        timers: vec![request_in(&source)],
-        ..Default::default()
-    };
-    let mut target = indexed_shard([]);
-    target
-        .try_run(|transaction| timers::import(transaction, &import))
-        .unwrap();
-    assert_eq!(request_in(&target).state(), TimerState::Paused);
-    assert_eq!(request_in(&target).due_at_ms, 0);
 }
 
 #[test]

@@ -662,7 +662,7 @@ pub(super) fn options(argument: Option<&Value>) -> Result<Vec<(String, Value)>, 
 }
 
 /// Converts the argument or option `name`, which must be a whole number within `range`.
-pub(super) fn whole_number(
+pub fn whole_number(
     name: &str,
     value: &Value,
     range: std::ops::RangeInclusive<i64>,

@@ -15,7 +15,6 @@ pub(crate) mod pure;
 pub(crate) mod registry;
 pub(crate) mod sql;
 mod status;
-pub(crate) mod timers;
 
 use std::any::Any;
 use std::fmt;
@@ -33,6 +32,7 @@ use crate::KeyScope;
 use crate::api::extension::{ActiveExtensions, ExtensionState};
 use crate::api::sql::Sql;
 use crate::call_log::CallLog;
+use crate::handlers::HandlerAccess;
 use crate::platform::Platform;
 use crate::text::{text, type_name};
 use crate::trace::{self, StepDescription, Trace};
@@ -51,8 +51,8 @@ pub struct Access<'a, 'v> {
     pub log: CallLog<'a>,
     /// The shard's databases; `None` if the call cannot use SQL.
     pub sql: Option<Sql<'a>>,
-    /// `None` if timers and messages are not available.
-    pub(crate) timers: Option<timers::Timers<'a>>,
+    /// `None` if the call cannot name handlers.
+    pub handlers: Option<HandlerAccess<'a>>,
     /// `None` if no procedure is running.
     pub(crate) identity: Option<caller::Identity<'a>>,
     /// Maximum size of a buffer outside Lua's heap, in bytes. This equals the call's memory limit.
@@ -101,7 +101,7 @@ impl<'a, 'v> Access<'a, 'v> {
             budget,
             log,
             sql: None,
-            timers: None,
+            handlers: None,
             identity: None,
             extensions,
             environment: None,
@@ -248,7 +248,7 @@ impl<'a, 'v> Access<'a, 'v> {
     /// cannot store such things.
     #[inline]
     pub fn call_key(&self) -> Option<&'a Bytes> {
-        self.timers.map(|timers| timers.key)
+        self.handlers.map(|handlers| handlers.key)
     }
 
     /// Converts a key argument. Checks that the key is neither empty nor too long, and that the

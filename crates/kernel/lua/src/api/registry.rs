@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::extension::Extension;
 use super::pure::PureFunction;
-use super::{INTERNAL, Operation, caller, crypto, json, kv, log, sql, status, timers};
+use super::{INTERNAL, Operation, caller, crypto, json, kv, log, sql, status};
 
 /// This crate's lists of operations.
 const OWN_GROUPS: &[&[Operation]] = &[
@@ -12,7 +12,6 @@ const OWN_GROUPS: &[&[Operation]] = &[
     log::OPERATIONS,
     status::OPERATIONS,
     sql::OPERATIONS,
-    timers::OPERATIONS,
     caller::OPERATIONS,
 ];
 

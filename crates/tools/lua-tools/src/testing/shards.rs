@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cirrus_kv::timers::{self, DueScan, Holds, Timer};
+use cirrus_kv::timers::Timer;
 use cirrus_kv::{MemoryShard, Savepoint, Transaction, users};
 use cirrus_lua::extension::{Access, CpuBudget, check_budget};
 use cirrus_lua::sandbox::{ActiveExtensions, CallLog, Platform, Sql, VirtualMachine};
@@ -20,6 +20,7 @@ use cirrus_proto::name::{ProcedureName, is_name};
 use cirrus_proto::routing::shard_of_key;
 use cirrus_proto::v1::{CallRequest, TimerId, Trigger};
 use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_timer_engine::{self as timers, DueScan, Holds};
 use mlua::{Lua, MultiValue, Table as LuaTable, Value};
 
 use super::TestSettings;
@@ -149,7 +150,7 @@ impl<'a> Shards<'a> {
         else {
             return Ok(());
         };
-        if users::is_deletion_request(&timer) {
+        if timers::is_deletion_request(&timer) {
             self.memory
                 .try_run(|transaction| users::delete_step(&id.user, transaction))?;
             return Ok(());
@@ -169,7 +170,7 @@ impl<'a> Shards<'a> {
             self.handler_failure = Some(handler_failure(&timer, &failure));
         }
         self.memory
-            .run(|transaction| timer.fail(transaction, failure));
+            .run(|transaction| timers::fail(&timer, transaction, failure));
         Ok(())
     }
 

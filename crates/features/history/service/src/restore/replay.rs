@@ -455,7 +455,8 @@ fn definitions_in(
     for (key, stored) in old_catalog.table(Table::Catalog) {
         if tables::is_restored_in_catalog(key)
             && !key.starts_with(tables::BACKFILLS_PREFIX.as_bytes())
-            && let Some(kept) = catalog::timer_controls::without_users(key, stored, &is_erased)?
+            && let Some(kept) =
+                cirrus_timer_engine::controls::without_users(key, stored, &is_erased)?
         {
             effects.push(keys.open_effect(&effect::put(Table::Catalog, key.clone(), kept))?);
         }

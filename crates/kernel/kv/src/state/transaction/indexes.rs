@@ -30,6 +30,13 @@ impl<'v> Transaction<'v> {
         tag_keys::index_key_in(table, key).filter(|_| !self.is_remote(table, key))
     }
 
+    /// Sets [`next_timer_ms`](crate::ShardHead::next_timer_ms) and
+    /// [`timer_holds`](crate::ShardHead::timer_holds), after a pass through the due index.
+    pub fn set_next_timer(&mut self, next_timer_ms: u64, timer_holds: u64) {
+        self.head.next_timer_ms = next_timer_ms;
+        self.head.timer_holds = timer_holds;
+    }
+
     /// Lowers the head's time of the next timer for a new entry of the due index, or notes a new
     /// entry of the index of failures.
     pub(super) fn note_due_time(&mut self, due_at_ms: u64) {

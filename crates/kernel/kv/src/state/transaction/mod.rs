@@ -216,6 +216,15 @@ impl<'v> Transaction<'v> {
         self.isolation
     }
 
+    /// Discards the run, and fails, if a write to this key would do so.
+    #[inline]
+    pub fn expect_write(&self, table: Table, key: &[u8]) -> Result<(), ViewError> {
+        match self.isolation {
+            Some(isolation) => isolation.check_write(table, key),
+            None => Ok(()),
+        }
+    }
+
     fn is_remote(&self, table: Table, key: &[u8]) -> bool {
         self.isolation
             .is_some_and(|isolation| isolation.is_remote(table, key))
@@ -513,7 +522,7 @@ impl<'v> Transaction<'v> {
     }
 
     /// Allows values and write sets of this size.
-    pub(crate) fn raise_limits(&mut self, bytes: usize) {
+    pub fn raise_limits(&mut self, bytes: usize) {
         self.limits.value_bytes = bytes;
         self.limits.write_set_bytes = bytes;
     }
@@ -552,9 +561,7 @@ impl<'v> Transaction<'v> {
                  @read_only declaration",
             ));
         }
-        if let Some(isolation) = self.isolation {
-            isolation.check_write(table, &key)?;
-        }
+        self.expect_write(table, &key)?;
 
         // Values are indexed by the callers, which know whether a key is new.
         let index_key = match table {
