@@ -5,6 +5,7 @@
 mod listing;
 mod operations;
 mod runner;
+mod turn;
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use cirrus_platform::tasks::Tasks;
 use cirrus_routing::RequestPath;
 
 use self::runner::Backfills;
+pub use self::turn::BackfillFeature;
 
 /// Runs and lists the cluster's backfills.
 pub fn start(path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {

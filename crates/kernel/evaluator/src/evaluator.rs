@@ -5,7 +5,6 @@
 //! `steps` has the steps that each command passes. One of them, `ShardEvaluator::run`, chooses
 //! the code for its kind.
 
-mod backfills;
 mod cordons;
 mod participant;
 mod restores;
@@ -27,7 +26,7 @@ use cirrus_kv::{
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
-use cirrus_proto::v1::{CallRequest, DeleteRangeRequest, SlotRange};
+use cirrus_proto::v1::{CallRequest, CallResponse, DeleteRangeRequest, SlotRange};
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
 use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome};
@@ -138,7 +137,6 @@ impl ShardEvaluator {
             }
             Kind::ReadCall(read) => self.read_call(command, read, transaction)?,
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction),
-            Kind::RunBackfill(request) => return self.run_backfill(request, transaction),
 
             // Transactions across shards.
             Kind::Lock(request) => self.lock(request, transaction)?,
@@ -249,23 +247,32 @@ impl ShardEvaluator {
         outcome
     }
 
-    /// Calls a procedure, or reports what that would write.
+    /// Calls a procedure, or reports what that would write. Call this
+    /// [through the quarantine](Self::supervised).
+    #[inline]
+    pub fn call_procedure(
+        &mut self,
+        principal: Principal<'_>,
+        request: &CallRequest,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<CallResponse, Failure> {
+        let calls = &mut self.calls;
+        let databases = databases_of(&mut self.features);
+        if request.dry_run {
+            calls.dry_run(principal, request, transaction, databases)
+        } else {
+            calls.call(principal, request, transaction, databases)
+        }
+    }
+
     fn call(
         &mut self,
         command: &Command,
         request: &CallRequest,
         transaction: &mut Transaction<'_>,
     ) -> Outcome {
-        let calls = &mut self.calls;
-        let databases = databases_of(&mut self.features);
-        let principal = command.principal();
-        if request.dry_run {
-            let response = calls.dry_run(principal, request, transaction, databases)?;
-            return Ok(evaluated(reply::Kind::Call(Box::new(response))));
-        }
-
-        let response = calls.call(principal, request, transaction, databases)?;
-        let procedure = if response.failure.is_none() {
+        let response = self.call_procedure(command.principal(), request, transaction)?;
+        let procedure = if !request.dry_run && response.failure.is_none() {
             Some((request.procedure.clone(), response.library_version))
         } else {
             None

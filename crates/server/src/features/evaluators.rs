@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cirrus_backfills::BackfillFeature;
 use cirrus_catalog::SchemaEngine;
 use cirrus_control_plane::Linter;
 use cirrus_evaluator::{Attachments, NodeContext};
@@ -41,7 +42,7 @@ impl FeatureEvaluators {
     pub(super) fn attachments(&self) -> Attachments {
         Attachments {
             features: vec![self.redis.clone(), self.sql.clone()],
-            stateless_features: &[&TimerFeature],
+            stateless_features: &[&TimerFeature, &BackfillFeature],
             call_observer: Some(self.shadows.clone()),
         }
     }
