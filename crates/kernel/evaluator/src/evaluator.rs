@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, CatalogHandle};
+use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator};
 use cirrus_kv::timers::Timer;
 use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
 use cirrus_kv::{
@@ -28,7 +28,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::v1::{CallRequest, CallResponse, DeleteRangeRequest, SlotRange};
 use cirrus_proto::{Failure, Principal};
-use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
+use cirrus_quarantine::{Code, Leak, Suspect};
 use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome};
 
 use self::cordons::Cordons;
@@ -37,8 +37,8 @@ use crate::caller_scope::CallerScope;
 use crate::calls::CallRunner;
 use crate::context::NodeContext;
 use crate::features::{Attachments, ShardFeature, StatelessFeatures, databases_of, not_attached};
-use crate::quotas::{Claim, Shares, StoredBytes};
-use crate::rights::Rights;
+use crate::quotas::Claim;
+use crate::reads::call_reply;
 
 /// A batch or a transaction leaves the runtime's thread if it has more values than this.
 const SHARED_VALUES_MAX: usize = 512;
@@ -310,7 +310,7 @@ impl ShardEvaluator {
             return Err(Failure::invalid_internal_field("request", "must be set"));
         };
 
-        let (response, reads) = self.supervised_call(command, request, |evaluator| {
+        let answer = self.supervised_call(command, request, |evaluator| {
             evaluator.calls.read(
                 command.principal(),
                 request,
@@ -319,13 +319,7 @@ impl ShardEvaluator {
                 databases_of(&mut evaluator.features),
             )
         })?;
-        if reads.is_none() {
-            return Ok(reply::Kind::Call(Box::new(response)));
-        }
-        Ok(reply::Kind::CallWithReads(Box::new(pb::CallWithReads {
-            response: Some(response),
-            reads,
-        })))
+        call_reply(answer)
     }
 
     /// Locks users for another shard's transaction, once the features allow that.

@@ -86,13 +86,7 @@ impl Reader {
             )
         };
         let suspect = Claim::of_command(command).suspect(Code::Call(request));
-        match query_answer(quarantine.run_with(&suspect, self, call)??) {
-            query_result::Kind::Call(response) => Ok(reply::Kind::Call(response)),
-            query_result::Kind::CallWithReads(answer) => Ok(reply::Kind::CallWithReads(answer)),
-            _ => Err(Failure::bug(
-                "a procedure call returned the wrong type of response",
-            )),
-        }
+        call_reply(quarantine.run_with(&suspect, self, call)??)
     }
 }
 
@@ -371,6 +365,17 @@ fn query_answer((response, reads): (CallResponse, Option<ReadSet>)) -> query_res
         response: Some(response),
         reads,
     }))
+}
+
+/// Like [`query_answer`], for a command's reply.
+pub(crate) fn call_reply(answer: (CallResponse, Option<ReadSet>)) -> Result<reply::Kind, Failure> {
+    match query_answer(answer) {
+        query_result::Kind::Call(response) => Ok(reply::Kind::Call(response)),
+        query_result::Kind::CallWithReads(answer) => Ok(reply::Kind::CallWithReads(answer)),
+        _ => Err(Failure::bug(
+            "a procedure call returned the wrong type of response",
+        )),
+    }
 }
 
 /// Decides whether a call's answer stands, or the call must run again: on its shard's leader if its

@@ -23,7 +23,7 @@ mod query;
 mod timed;
 
 pub use self::across_shards::SnapshotRead;
-pub(crate) use self::calls::ReadCalls;
+pub(crate) use self::calls::{ReadCalls, call_reply};
 pub use self::command::{CommandRead, ReadRun, check_rights};
 pub use self::kill_on_drop::KillOnDrop;
 pub use self::outcome::ReadOutcome;
