@@ -129,13 +129,16 @@ impl SqlCommands {
         command: &Command,
         attempt: Attempt,
     ) -> Result<(), Failure> {
-        self.end_slice();
+        if self.has_slice {
+            self.end_slice();
+        }
 
         let is_call = matches!(command.kind, Some(Kind::Call(_)));
         let Some(gate) = self.gate.as_mut().filter(|_| is_call || may_yield(command)) else {
             return Ok(());
         };
 
+        self.has_slice = true;
         let slice = gate.yielding.next_slice(attempt);
         let PreparedSql { outcomes, upgraded } = gate.yielding.take_prepared(attempt);
         if is_call {

@@ -133,6 +133,8 @@ pub(crate) struct SqlCommands {
     spent: Spent,
     /// `None` while a command is only prepared, since it is counted when it is evaluated.
     meters: Option<SqlMeters>,
+    /// Whether the last command has had a time slice or prepared outcomes.
+    pub(crate) has_slice: bool,
     /// Set while a call is evaluated that may yield.
     pub(crate) call_upgrades: Option<CallUpgrades>,
     /// What the running call's earlier requests have used.
@@ -160,8 +162,8 @@ impl SqlCommands {
     }
 
     /// Drops the time slice and the prepared outcomes of the last command.
-    #[inline]
     pub(crate) fn end_slice(&mut self) {
+        self.has_slice = false;
         self.call_upgrades = None;
         if let Some(databases) = &mut self.databases {
             databases.begin_command(None, None);
@@ -184,6 +186,7 @@ impl SqlCommands {
             failed_upgrade: None,
             spent: Spent::default(),
             meters: None,
+            has_slice: false,
             call_upgrades: None,
             call_usage: CallUsage::default(),
             gate: None,
