@@ -4,16 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::json::{array, insert_bytes, pair_to_json};
 use crate::json_object;
-use crate::v1::{Cause, Change, ChangedDatabase, ChangedKey, RequestId};
-
-impl Cause {
-    /// Returns the name for people and JSON, such as "put" or "sql_import".
-    pub fn name(self) -> String {
-        self.as_str_name()
-            .trim_start_matches("CAUSE_")
-            .to_lowercase()
-    }
-}
+use crate::v1::{Change, ChangedDatabase, ChangedKey, RequestId};
 
 impl RequestId {
     /// Formats the id as "0a1b…/7": the client's id in hexadecimal, then the sequence number.

@@ -18,11 +18,3 @@ impl Job {
         matches!(self.state(), JobState::Done | JobState::Cancelled)
     }
 }
-
-impl JobState {
-    /// Returns the state as `cirrus jobs` shows it, for example "running".
-    pub fn name(self) -> String {
-        let name = self.as_str_name().trim_start_matches("JOB_STATE_");
-        name.to_lowercase()
-    }
-}

@@ -19,6 +19,7 @@ pub mod change_json;
 pub mod cipher;
 pub mod codec;
 mod counted;
+mod enum_names;
 mod envelopes;
 pub mod failure;
 mod failure_classes;

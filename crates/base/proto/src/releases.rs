@@ -4,8 +4,7 @@ use std::fmt;
 
 use crate::internal::v1::ChangeRelease;
 use crate::v1::{
-    DefinitionKind, ReleaseAction, ReleaseChange, ReleaseCheck, ReleasePlan, Shadow,
-    ShadowFunctionReport, ShadowOutcome,
+    DefinitionKind, ReleaseAction, ReleaseChange, ReleasePlan, Shadow, ShadowFunctionReport,
 };
 
 /// The project of the libraries that are deployed without one. Nothing belongs to it, so its
@@ -82,14 +81,6 @@ impl ShadowFunctionReport {
     }
 }
 
-impl ShadowOutcome {
-    /// Returns its name in lower case, such as "passed".
-    pub fn name(self) -> String {
-        let name = self.as_str_name().trim_start_matches("SHADOW_OUTCOME_");
-        name.to_ascii_lowercase()
-    }
-}
-
 /// For example "library desk changed".
 impl fmt::Display for ReleaseChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -119,21 +110,5 @@ impl DefinitionKind {
     /// Whether such a definition decides who may do what.
     pub fn is_about_rights(self) -> bool {
         matches!(self, DefinitionKind::Role | DefinitionKind::LibraryRoles)
-    }
-}
-
-impl ReleaseAction {
-    /// Returns its name in lower case, such as "added".
-    pub fn name(self) -> String {
-        let name = self.as_str_name().trim_start_matches("RELEASE_ACTION_");
-        name.to_ascii_lowercase()
-    }
-}
-
-impl ReleaseCheck {
-    /// Returns its name in lower case, such as "tests".
-    pub fn name(self) -> String {
-        let name = self.as_str_name().trim_start_matches("RELEASE_CHECK_");
-        name.to_ascii_lowercase()
     }
 }

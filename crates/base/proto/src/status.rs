@@ -1,8 +1,7 @@
 //! Reads the cluster's status.
 
 use crate::v1::{
-    ActivityKind, HealthFinding, NodeDetails, NodeState, NodeStatus, StatusRequest, StatusResponse,
-    StatusScope,
+    HealthFinding, NodeDetails, NodeState, NodeStatus, StatusRequest, StatusResponse, StatusScope,
 };
 
 /// The severity of a finding that means that clients fail, or that backups have stopped.
@@ -43,14 +42,6 @@ impl NodeState {
             self,
             NodeState::Draining | NodeState::Drained | NodeState::Removing
         )
-    }
-}
-
-impl ActivityKind {
-    /// Returns the kind's name for people and JSON, such as "sql_transaction".
-    pub fn name(self) -> String {
-        let name = self.as_str_name().trim_start_matches("ACTIVITY_KIND_");
-        name.to_lowercase()
     }
 }
 

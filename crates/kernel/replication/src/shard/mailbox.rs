@@ -188,8 +188,7 @@ impl Envelope {
             // Only the size of a request limits a procedure's name.
             return label[..label.floor_char_boundary(NAME_BYTES_MAX)].to_owned();
         }
-        let cause = description.properties().cause.as_str_name();
-        cause.trim_start_matches("CAUSE_").to_lowercase()
+        description.properties().cause.name()
     }
 
     /// Whether this is a later step of work that has taken a local lock. Such a step is exempt from
