@@ -1,6 +1,6 @@
 //! The jobs that call a procedure for each user.
 
-use crate::v1::{Backfill, BackfillState};
+use crate::v1::{Backfill, BackfillState, JobKind};
 use crate::{Failure, counted};
 
 impl Backfill {
@@ -36,13 +36,12 @@ impl Backfill {
 
     /// Returns the name by which `cirrus jobs` knows the backfill with an id.
     pub fn name_of(backfill_id: u64) -> String {
-        format!("backfill-{backfill_id}")
+        JobKind::Backfill.name_of(backfill_id)
     }
 
     /// The reverse of [`Self::name_of`]. Returns `None` for the name of any other job.
     pub fn id_of(name: &str) -> Option<u64> {
-        let digits = name.strip_prefix("backfill-")?;
-        digits.parse().ok().filter(|id| *id != 0)
+        JobKind::Backfill.number_in(name, 10)
     }
 
     /// Returns the failure for an id that the catalog does not have.

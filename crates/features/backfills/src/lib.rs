@@ -13,6 +13,7 @@ use cirrus_auth::Action;
 use cirrus_control_plane::jobs::Jobs;
 use cirrus_gateway::Gateway;
 use cirrus_platform::tasks::Tasks;
+use cirrus_proto::v1::JobKind;
 use cirrus_routing::RequestPath;
 
 use self::runner::Backfills;
@@ -22,7 +23,7 @@ pub use self::turn::BackfillFeature;
 pub fn start(path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
     let backfills = Arc::new(Backfills { path: path.clone() });
     jobs.run(&backfills, tasks);
-    jobs.show(&backfills, Action::Upload, &["backfill-"]);
+    jobs.show(&backfills, Action::Upload, &[JobKind::Backfill]);
 }
 
 /// Registers the methods that start, list and change backfills.

@@ -9,6 +9,7 @@ use cirrus_platform::Disk;
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::NodeIdentity;
+use cirrus_proto::v1::JobKind;
 use cirrus_replication::{ReadDiskUsage, WantedReplica};
 use cirrus_routing::{Calls, RequestPath, Top};
 use tokio::sync::mpsc;
@@ -178,7 +179,8 @@ impl ControlPlane {
         self.membership.resume(identity).await?;
         self.watcher.refresh_at_start().await?;
 
-        self.jobs.show(&self.placement, Action::Cluster, &["moves"]);
+        self.jobs
+            .show(&self.placement, Action::Cluster, &[JobKind::Moves]);
         self.membership.start();
         self.creator.start(wanted_replicas, tasks);
         self.watcher.start(tasks);

@@ -1,10 +1,9 @@
 //! What the layout says about restores and recoveries, each of which begins a new branch of the
 //! cluster's history.
 
-use super::job_names::RESTORES;
 use crate::internal::v1::{StoredBranch, StoredLayout, StoredRestore};
 use crate::size;
-use crate::v1::{Origin, RestoreState, RestoreStatus};
+use crate::v1::{JobKind, Origin, RestoreState, RestoreStatus};
 
 impl RestoreStatus {
     /// Says how far a restore is.
@@ -16,12 +15,12 @@ impl RestoreStatus {
 
     /// Returns the name by which `cirrus jobs` knows the restore with an id.
     pub fn job_name_of(job_id: u64) -> String {
-        RESTORES.name_of(job_id)
+        JobKind::Restore.name_of(format_args!("{job_id:016x}"))
     }
 
     /// The reverse of [`Self::job_name_of`]. Returns `None` for the name of any other job.
     pub fn job_id_of(name: &str) -> Option<u64> {
-        RESTORES.id_of(name)
+        JobKind::Restore.number_in(name, 16)
     }
 }
 

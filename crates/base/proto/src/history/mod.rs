@@ -2,7 +2,6 @@
 //! split leads, and what a moment includes.
 
 mod branch;
-mod job_names;
 mod user_restores;
 
 use crate::internal::v1::{

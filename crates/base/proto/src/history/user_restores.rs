@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 
-use super::job_names::USER_RESTORES;
 use crate::internal::v1::StoredUserRestore;
-use crate::v1::{RestoreState, UserRestoreJob, UserToRestore};
+use crate::v1::{JobKind, RestoreState, UserRestoreJob, UserToRestore};
 use crate::{Failure, Reason, counted};
 
 impl UserToRestore {
@@ -26,12 +25,12 @@ impl UserToRestore {
 impl UserRestoreJob {
     /// Returns the name by which `cirrus jobs` knows the restore of users with an id.
     pub fn name_of(restore_id: u64) -> String {
-        USER_RESTORES.name_of(restore_id)
+        JobKind::UserRestore.name_of(format_args!("{restore_id:016x}"))
     }
 
     /// The reverse of [`Self::name_of`]. Returns `None` for the name of any other job.
     pub fn restore_id_of(name: &str) -> Option<u64> {
-        USER_RESTORES.id_of(name)
+        JobKind::UserRestore.number_in(name, 16)
     }
 
     /// Returns the name by which `cirrus jobs` knows this job.

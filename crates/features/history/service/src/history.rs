@@ -10,6 +10,7 @@ use cirrus_control_plane::{
 };
 use cirrus_limiter::Limiter;
 use cirrus_platform::tasks::Tasks;
+use cirrus_proto::v1::JobKind;
 use cirrus_routing::RequestPath;
 
 use crate::operations::Capacity;
@@ -109,8 +110,12 @@ impl History {
         jobs.show(
             &self.backups,
             Action::Backup,
-            &["backup-", "single-backup-", "restore-"],
+            &[
+                JobKind::ArchiveBackup,
+                JobKind::SingleBackup,
+                JobKind::Restore,
+            ],
         );
-        jobs.show(&self.user_restore, Action::Backup, &["restore-user-"]);
+        jobs.show(&self.user_restore, Action::Backup, &[JobKind::UserRestore]);
     }
 }

@@ -35,10 +35,10 @@ impl JobList for UserRestore {
 
 fn job_of_backup(target: BackupTargetStatus) -> Option<Job> {
     let number = target.running;
-    let (name, kind) = if target.is_archive {
-        (format!("backup-{number}"), JobKind::ArchiveBackup)
+    let kind = if target.is_archive {
+        JobKind::ArchiveBackup
     } else {
-        (format!("single-backup-{number}"), JobKind::SingleBackup)
+        JobKind::SingleBackup
     };
     let copied = size(target.copied_bytes);
     let total = size(target.total_bytes);
@@ -49,7 +49,7 @@ fn job_of_backup(target: BackupTargetStatus) -> Option<Job> {
         problem: target.problems.join("; "),
         number,
         subject: target.url,
-        ..Job::new(name, kind, JobState::Running)
+        ..Job::new(kind.name_of(number), kind, JobState::Running)
     })
 }
 

@@ -7,6 +7,7 @@ use cirrus_control_plane::jobs::Jobs;
 use cirrus_limiter::Limiter;
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::JobKind;
 use cirrus_routing::RequestPath;
 use cirrus_sql_evaluator::SqlFeature;
 
@@ -81,7 +82,7 @@ impl SqlService {
             databases: self.databases.clone(),
         };
         jobs.run(&Arc::new(rollouts), tasks);
-        jobs.show(&self.schemas, Action::Schema, &["rollout-"]);
+        jobs.show(&self.schemas, Action::Schema, &[JobKind::Rollout]);
 
         tasks.start(SchemaCatchUp::new(path));
         tasks.spawn(

@@ -90,7 +90,7 @@ fn job_of(job: &StoredTimerJob) -> Job {
         JobState::Running
     };
     let job_id = job.request.clone().unwrap_or_default().job_id;
-    let name = format!("timers-{job_id}");
+    let name = JobKind::Timers.name_of(&job_id);
     Job {
         progress: format!("{} timers and messages changed", job.changed),
         subject: job_id,

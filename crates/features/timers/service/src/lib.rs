@@ -21,6 +21,7 @@ use cirrus_auth::Action;
 use cirrus_control_plane::jobs::Jobs;
 use cirrus_gateway::Gateway;
 use cirrus_platform::tasks::Tasks;
+use cirrus_proto::v1::JobKind;
 use cirrus_routing::RequestPath;
 
 pub use self::evaluation::TimerFeature;
@@ -33,7 +34,7 @@ impl Timers {
     pub fn start(self: &Arc<Self>, path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
         tasks.start(TimerRunner::new(path));
         jobs.run(self, tasks);
-        jobs.show(self, Action::Upload, &["timers-"]);
+        jobs.show(self, Action::Upload, &[JobKind::Timers]);
     }
 
     /// Registers the methods about timers and messages.

@@ -23,19 +23,15 @@ pub trait JobList: Send + Sync + 'static {
 pub(super) struct Lister {
     list: Arc<dyn JobList>,
     right: Action,
-    prefixes: &'static [&'static str],
+    kinds: &'static [JobKind],
 }
 
 impl Jobs {
-    /// Adds jobs to the answers of `ListJobs`, for callers with a right. The name of each job
-    /// begins with one of the `prefixes`. Call this before the node serves.
-    pub fn show(&self, list: &Arc<impl JobList>, right: Action, prefixes: &'static [&'static str]) {
+    /// Adds jobs of some kinds to the answers of `ListJobs`, for callers with a right. Call this
+    /// before the node serves.
+    pub fn show(&self, list: &Arc<impl JobList>, right: Action, kinds: &'static [JobKind]) {
         let list = list.clone();
-        self.listers.lock().push(Lister {
-            list,
-            right,
-            prefixes,
-        });
+        self.listers.lock().push(Lister { list, right, kinds });
     }
 
     /// Lists the jobs that have not ended, or the one with a name. Fails with PERMISSION_DENIED if
@@ -48,12 +44,8 @@ impl Jobs {
     ) -> Result<ListJobsResponse, Failure> {
         let mut listers = self.listers.lock().clone();
         if !name.is_empty() {
-            listers.retain(|lister| {
-                lister
-                    .prefixes
-                    .iter()
-                    .any(|prefix| name.starts_with(prefix))
-            });
+            let fits_name = |kind: &JobKind| name.starts_with(kind.prefix());
+            listers.retain(|lister| lister.kinds.iter().any(fits_name));
         }
 
         // A caller with only some of the rights must not fill the audit log with denials, so only

@@ -26,7 +26,7 @@ impl JobList for Placement {
             Ok(vec![Job {
                 progress: format!("{moves} and {splits} left"),
                 problem: plan.obstacles.join("; "),
-                ..Job::new("moves", JobKind::Moves, state)
+                ..Job::new(JobKind::Moves.prefix(), JobKind::Moves, state)
             }])
         })
     }

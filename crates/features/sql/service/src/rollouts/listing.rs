@@ -32,7 +32,7 @@ fn job_of(dbname: String, rollout: SqlRollout) -> Option<Job> {
         SqlRolloutState::Done => JobState::Done,
         SqlRolloutState::Unspecified => return None,
     };
-    let name = format!("rollout-{dbname}");
+    let name = JobKind::Rollout.name_of(&dbname);
     let upgraded = counted(rollout.upgraded, "database");
     Some(Job {
         progress: format!("version {}: {upgraded} upgraded", rollout.version),
