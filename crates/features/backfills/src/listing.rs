@@ -1,26 +1,22 @@
 //! Shows backfills in the list of jobs.
 
-use cirrus_control_plane::jobs::JobList;
+use cirrus_catalog::backfills;
+use cirrus_control_plane::jobs::{JobList, read_jobs};
 use cirrus_proto::Failure;
-use cirrus_proto::v1::{
-    Backfill, BackfillState, Job, JobKind, JobState, ListBackfillsRequest, ListBackfillsResponse,
-};
+use cirrus_proto::v1::{Backfill, BackfillState, Job, JobKind, JobState};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::runner::Backfills;
 
 impl JobList for Backfills {
-    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
-        Box::pin(async move {
-            let request = ListBackfillsRequest::default();
-            let answer = self
-                .path
-                .router
-                .ask_catalog(request.into(), deadline)
-                .await?;
-            let backfills = ListBackfillsResponse::try_from(answer)?.backfills;
-            Ok(backfills.iter().map(job_of).collect())
+    fn list(&self, _: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async {
+            let records = read_jobs(&self.path, backfills::all)?;
+            Ok(records
+                .iter()
+                .map(|record| job_of(&record.backfill))
+                .collect())
         })
     }
 }

@@ -61,7 +61,7 @@ pub fn all(reads: &dyn Reads) -> Result<Vec<StoredUserRestore>, Failure> {
 }
 
 /// Returns all jobs as clients see them, the oldest first.
-pub(crate) fn list(reads: &dyn Reads) -> Result<Vec<UserRestoreJob>, Failure> {
+pub fn list(reads: &dyn Reads) -> Result<Vec<UserRestoreJob>, Failure> {
     let archive_id = backups::archive_id(reads)?;
     let mut jobs = Vec::new();
     for mut stored in all(reads)? {

@@ -1,9 +1,10 @@
 //! Shows backups and restores in the list of jobs.
 
-use cirrus_control_plane::jobs::JobList;
+use cirrus_catalog::user_restores;
+use cirrus_control_plane::jobs::{JobList, read_jobs};
 use cirrus_proto::v1::{
-    BackupTargetStatus, GetBackupStatusRequest, Job, JobKind, JobState, ListUserRestoresRequest,
-    RestoreState, RestoreStatus, UserRestoreJob,
+    BackupTargetStatus, GetBackupStatusRequest, Job, JobKind, JobState, RestoreState,
+    RestoreStatus, UserRestoreJob,
 };
 use cirrus_proto::{Failure, size};
 use futures::future::BoxFuture;
@@ -25,10 +26,10 @@ impl JobList for Backups {
 }
 
 impl JobList for UserRestore {
-    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
-        Box::pin(async move {
-            let listed = UserRestore::list(self, ListUserRestoresRequest {}, deadline).await?;
-            Ok(listed.jobs.into_iter().map(job_of_user_restore).collect())
+    fn list(&self, _: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async {
+            let jobs = read_jobs(&self.path, user_restores::list)?;
+            Ok(jobs.into_iter().map(job_of_user_restore).collect())
         })
     }
 }

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use cirrus_auth::Action;
+use cirrus_catalog::Reads;
 use cirrus_gateway::{Gateway, Need, Records, RequestContext};
 use cirrus_proto::v1::{Job, JobKind, ListJobsResponse};
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::RequestPath;
 use futures::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
@@ -16,6 +18,19 @@ pub trait JobList: Send + Sync + 'static {
     /// Returns those that the cluster remembers, even if they have ended. This node's replica of
     /// the catalog has just caught up.
     fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>>;
+}
+
+/// Reads jobs for a [`JobList`] from this node's replica of the catalog.
+///
+/// # Errors
+/// Those of `read`; NOT_READY while the cluster is being restored, since no other job runs then.
+pub fn read_jobs<T>(
+    path: &RequestPath,
+    read: fn(&dyn Reads) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    path.cluster.check_not_restoring(None)?;
+    let catalog = path.evaluators.catalog().current()?;
+    catalog.read(|reads| read(reads))
 }
 
 /// A registered [`JobList`].
@@ -54,15 +69,18 @@ impl Jobs {
         let may_see =
             |lister: &&Lister| authorizer.allows(&context.caller, lister.right, context.method);
         let checked = listers.iter().find(may_see).or(listers.first());
-        let need = checked.map_or(Need::Credentials, |lister| Need::RightToLook(lister.right));
-        authorizer
-            .check_method(&context.caller, context.method, need)
-            .await?;
-        if checked.is_some() {
+        let mut need = Need::Credentials;
+        if let Some(lister) = checked {
+            // Whoever is denied here must not make the catalog's leader work.
+            authorizer.check_quietly(&context.caller, lister.right, context.method)?;
             Records::new(&self.path)
                 .learn_rights(context.deadline)
                 .await?;
+            need = Need::LocalRightToLook(lister.right);
         }
+        authorizer
+            .check_method(&context.caller, context.method, need)
+            .await?;
 
         let outcomes = join_all(listers.iter().map(async |lister| {
             if !may_see(&lister) {

@@ -24,8 +24,8 @@ use cirrus_proto::Failure;
 use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 
-pub use self::listing::JobList;
 use self::listing::Lister;
+pub use self::listing::{JobList, read_jobs};
 pub use self::pace::Pace;
 use self::runner::Runner;
 

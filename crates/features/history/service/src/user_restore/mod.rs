@@ -102,8 +102,7 @@ fn client_has_left() -> Failure {
 
 /// Serves the requests that restore or copy users.
 pub struct UserRestore {
-    keys: Keys,
-    path: RequestPath,
+    pub(crate) path: RequestPath,
     past: Arc<Past>,
     quarantine: Arc<Quarantine>,
 }

@@ -1,9 +1,8 @@
 //! Shows rollouts in the list of jobs.
 
-use cirrus_control_plane::jobs::JobList;
-use cirrus_proto::v1::{
-    Job, JobKind, JobState, SqlListSchemasRequest, SqlRollout, SqlRolloutState,
-};
+use cirrus_catalog::schemas;
+use cirrus_control_plane::jobs::{JobList, read_jobs};
+use cirrus_proto::v1::{Job, JobKind, JobState, SqlRollout, SqlRolloutState};
 use cirrus_proto::{Failure, counted};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -11,12 +10,9 @@ use tokio::time::Instant;
 use crate::schemas::Schemas;
 
 impl JobList for Schemas {
-    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
-        Box::pin(async move {
-            let listed = self
-                .list_schemas(SqlListSchemasRequest::default(), deadline)
-                .await?;
-            let schemas = listed.schemas.into_iter();
+    fn list(&self, _: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async {
+            let schemas = read_jobs(&self.path, schemas::all)?.into_iter();
             Ok(schemas
                 .filter_map(|schema| job_of(schema.dbname, schema.rollout?))
                 .collect())
