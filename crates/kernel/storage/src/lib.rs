@@ -48,8 +48,7 @@ pub use open_files::STATE_FILES_MIN;
 pub use resources::{ScrubConfig, SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{
-    Applied, ApplyBatch, Checkpoint, CheckpointFile, Coverage, DiskWaitTimer, DropProgress,
-    InMemory, Leftovers, Miss, PREFETCH_BYTES_TARGET, PinnedState, PrefetchBudget, ScanBudget,
-    Scrub, ShardState, SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit,
-    WriteLoad,
+    Applied, ApplyBatch, Checkpoint, Coverage, DiskWaitTimer, DropProgress, InMemory, Leftovers,
+    Miss, PREFETCH_BYTES_TARGET, PinnedState, PrefetchBudget, ScanBudget, Scrub, ShardState,
+    SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit, WriteLoad,
 };

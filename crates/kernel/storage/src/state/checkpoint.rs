@@ -15,17 +15,6 @@ pub struct Checkpoint {
     pub directory: PathBuf,
     /// The state's position in the log, as read from the checkpoint's tables.
     pub applied: Applied,
-    /// All files of the checkpoint, sorted by name.
-    pub files: Vec<CheckpointFile>,
-}
-
-/// One file of a checkpoint.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CheckpointFile {
-    /// The file's name, without a directory.
-    pub name: String,
-    /// The file's size, in bytes.
-    pub bytes: u64,
 }
 
 impl Checkpoint {
@@ -48,8 +37,8 @@ impl Checkpoint {
         directory: &Path,
         resources: &SharedResources,
     ) -> Result<Self, StorageError> {
-        let files =
-            list(&**resources.disk(), directory).map_err(|problem| refused(directory, &problem))?;
+        check_files(&**resources.disk(), directory)
+            .map_err(|problem| refused(directory, &problem))?;
         let applied = backend::applied_of_checkpoint(directory, resources)?;
         if applied.log_id.is_none() {
             return Err(refused(directory, "its last applied log index is missing"));
@@ -57,13 +46,7 @@ impl Checkpoint {
         Ok(Self {
             directory: directory.to_owned(),
             applied,
-            files,
         })
-    }
-
-    /// Returns the total size of all files.
-    pub fn total_bytes(&self) -> u64 {
-        self.files.iter().map(|file| file.bytes).sum()
     }
 }
 
@@ -71,14 +54,13 @@ fn refused(directory: &Path, problem: &str) -> StorageError {
     StorageError::Refused(format!("checkpoint {}: {problem}", directory.display()))
 }
 
-/// Returns a checkpoint's files, or the reason why the directory cannot be a checkpoint.
-fn list(disk: &dyn Disk, directory: &Path) -> Result<Vec<CheckpointFile>, String> {
-    let mut files = Vec::new();
+/// Checks that a directory has only such files as a checkpoint may have.
+fn check_files(disk: &dyn Disk, directory: &Path) -> Result<(), String> {
     for entry in disk.list(directory).map_err(|error| error.to_string())? {
         // A received checkpoint must not refer to files outside its directory.
-        let Kind::File(bytes) = entry.kind else {
+        if !matches!(entry.kind, Kind::File(_)) {
             return Err(format!("{} is not a file", entry.name));
-        };
+        }
         let extension = Path::new(&entry.name).extension();
         if extension.is_some_and(|extension| extension == LOG) {
             return Err(format!(
@@ -86,10 +68,6 @@ fn list(disk: &dyn Disk, directory: &Path) -> Result<Vec<CheckpointFile>, String
                 entry.name
             ));
         }
-        files.push(CheckpointFile {
-            name: entry.name,
-            bytes,
-        });
     }
-    Ok(files)
+    Ok(())
 }

@@ -308,13 +308,11 @@ impl Store for MemoryStore {
             .flat_map(|table| &table.values)
             .map(|(key, value)| key.len() + value.len())
             .sum::<usize>() as u64;
-        let data_table = &tables[0].values;
         let entries_estimate = key_count(&tables) as u64;
         StateStatistics {
             disk_bytes: bytes,
             memory_bytes: bytes,
             table_reader_bytes: 0,
-            keys_estimate: data_table.len() as u64,
             entries_estimate,
         }
     }

@@ -64,7 +64,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub use brief_scan::ScanBudget;
 pub(crate) use buffer_budget::BufferBudget;
 use buffer_budget::BufferShare;
-pub use checkpoint::{Checkpoint, CheckpointFile};
+pub use checkpoint::Checkpoint;
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::{Effect, LogId, ScrubProgress, StoredMembership, Table, effect};
 use damage::Damage;
@@ -116,10 +116,8 @@ pub struct StateStatistics {
     pub memory_bytes: u64,
     /// Memory of the open table files outside the block cache, in bytes.
     pub table_reader_bytes: u64,
-    /// Estimated number of keys in the data table. Keys that were overwritten or deleted may be
-    /// counted more than once.
-    pub keys_estimate: u64,
-    /// The same for all tables, without the buffer.
+    /// Estimated number of keys in all tables, without the buffer. Keys that were overwritten or
+    /// deleted may be counted more than once.
     pub entries_estimate: u64,
 }
 
@@ -143,10 +141,6 @@ struct Live {
     store: Box<dyn Store>,
     applied: RwLock<Applied>,
     recent: Recent,
-    /// Number of bytes applied. `flushed_bytes` counts those that a flush or a checkpoint has
-    /// written to disk.
-    applied_bytes: AtomicU64,
-    flushed_bytes: AtomicU64,
     /// Number of deletions since the last [`ShardState::flush`].
     deletions: AtomicU64,
     garbage: garbage::Garbage,
@@ -170,8 +164,6 @@ impl Live {
             store,
             applied: RwLock::new(applied),
             recent: Recent::default(),
-            applied_bytes: AtomicU64::new(0),
-            flushed_bytes: AtomicU64::new(0),
             deletions: AtomicU64::new(0),
             garbage: Default::default(),
             cleanup,
@@ -325,9 +317,6 @@ impl ShardState {
         }
         drop(applied);
 
-        // Add one for the entry itself, since its applied id must be flushed even if it has no
-        // effects.
-        live.applied_bytes.fetch_add(bytes + 1, Ordering::Relaxed);
         live.deletions.fetch_add(deletions, Ordering::Relaxed);
         self.applied_bytes.increment(bytes);
         Ok(())
@@ -379,14 +368,6 @@ impl ShardState {
         store::decoded(APPLIED_LOG_ID, stored)
     }
 
-    /// Returns the number of bytes applied since the last [`Self::flush`] or checkpoint.
-    pub fn unflushed_bytes(&self) -> u64 {
-        let live = self.live();
-        live.applied_bytes
-            .load(Ordering::Relaxed)
-            .saturating_sub(live.flushed_bytes.load(Ordering::Relaxed))
-    }
-
     /// Returns the number of deletions since the last [`Self::flush`]. A deletion frees its space
     /// only after a flush and a compaction.
     pub fn unflushed_deletions(&self) -> u64 {
@@ -418,8 +399,6 @@ impl ShardState {
     pub fn checkpoint(&self, directory: &Path) -> Result<Checkpoint, StorageError> {
         let started = Instant::now();
         let live = self.live();
-        // Read this first: what is applied from now on may miss the checkpoint.
-        let applied_bytes = live.applied_bytes.load(Ordering::Relaxed);
         if self.disk().exists(directory) {
             return Err(StorageError::Refused(format!(
                 "checkpoint {} exists",
@@ -429,8 +408,6 @@ impl ShardState {
 
         live.write_back()?;
         live.watch(live.store.checkpoint(directory))?;
-        live.flushed_bytes
-            .fetch_max(applied_bytes, Ordering::Relaxed);
 
         let checkpoint = live.watch(Checkpoint::read(directory, &self.resources))?;
         metrics::histogram!("cirrus_state_checkpoint_seconds").record(started.elapsed());
@@ -504,11 +481,9 @@ impl ShardState {
 
     /// Returns the sizes of the state.
     pub fn statistics(&self) -> StateStatistics {
-        let live = self.live();
-        let stored = live.store.statistics();
+        let stored = self.live().store.statistics();
         StateStatistics {
             memory_bytes: stored.memory_bytes + self.buffered_bytes(),
-            keys_estimate: stored.keys_estimate + live.recent.keys(Table::Data) as u64,
             ..stored
         }
     }
@@ -526,14 +501,11 @@ impl ShardState {
 fn flush(live: &Live) -> Result<(), StorageError> {
     let started = Instant::now();
 
-    // These come first: what is applied from now on may miss this flush.
-    let applied_bytes = live.applied_bytes.load(Ordering::Relaxed);
+    // This comes first: what is applied from now on may miss this flush.
     live.deletions.store(0, Ordering::Relaxed);
 
     live.write_back()?;
     live.watch(live.store.flush())?;
-    live.flushed_bytes
-        .fetch_max(applied_bytes, Ordering::Relaxed);
     metrics::histogram!("cirrus_state_flush_seconds").record(started.elapsed());
     Ok(())
 }

@@ -105,11 +105,6 @@ impl Buffer {
         by_key.insert(shared_key, change);
     }
 
-    /// Returns the number of keys that this buffer changes in a table.
-    fn keys(&self, table: Table) -> usize {
-        self.changes[table as usize].by_key.len()
-    }
-
     /// Returns all changes to a table, in the random order of their hashes.
     pub(super) fn unordered(&self, table: Table) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.changes[table as usize]
@@ -308,16 +303,6 @@ impl Recent {
             .newest_first()
             .find_map(|buffer| buffer.changes[table as usize].by_key.get(key))?;
         Some(read(change.as_deref()))
-    }
-
-    /// Returns the number of keys that buffered effects change in a table. A key that changes again
-    /// while it is being written to RocksDB counts twice.
-    pub(super) fn keys(&self, table: Table) -> usize {
-        self.buffers
-            .read()
-            .newest_first()
-            .map(|buffer| buffer.keys(table))
-            .sum()
     }
 
     /// Returns the memory that the buffers take, in bytes.

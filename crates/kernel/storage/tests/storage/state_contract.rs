@@ -218,10 +218,8 @@ fn flushed_is_what_a_flush_has_covered() {
         .apply(&batch(1, vec![put(Table::Data, "k", "v")]))
         .unwrap();
     assert_eq!(state.flushed().unwrap(), None);
-    assert!(state.unflushed_bytes() > 0);
     state.flush().unwrap();
     assert_eq!(state.flushed().unwrap(), Some(id(1, 1)));
-    assert_eq!(state.unflushed_bytes(), 0);
     state
         .apply(&batch(2, vec![put(Table::Expiry, "k", "v")]))
         .unwrap();
@@ -272,15 +270,7 @@ fn a_checkpoint_holds_everything_applied_so_far() {
         .unwrap();
     assert_eq!(checkpoint.applied, state.applied());
     assert_eq!(state.flushed().unwrap(), Some(id(3, 9)));
-    assert!(checkpoint.files.iter().any(|file| file.name == "CURRENT"));
-    for file in &checkpoint.files {
-        let metadata = std::fs::metadata(checkpoint.directory.join(&file.name)).unwrap();
-        assert_eq!(metadata.len(), file.bytes);
-    }
-    assert_eq!(
-        checkpoint.total_bytes(),
-        checkpoint.files.iter().map(|file| file.bytes).sum::<u64>()
-    );
+    assert!(checkpoint.directory.join("CURRENT").is_file());
     assert!(matches!(
         state.checkpoint(&checkpoint.directory),
         Err(StorageError::Refused(_))
@@ -289,12 +279,9 @@ fn a_checkpoint_holds_everything_applied_so_far() {
     // Copy the checkpoint file by file, as a transfer does, and install the copy elsewhere.
     let received = directory.path().join("received");
     std::fs::create_dir(&received).unwrap();
-    for file in &checkpoint.files {
-        std::fs::copy(
-            checkpoint.directory.join(&file.name),
-            received.join(&file.name),
-        )
-        .unwrap();
+    for file in std::fs::read_dir(&checkpoint.directory).unwrap() {
+        let file = file.unwrap();
+        std::fs::copy(file.path(), received.join(file.file_name())).unwrap();
     }
     let other = ShardState::open(&directory.path().join("b"), &resources()).unwrap();
     other.install(&received).unwrap();
@@ -490,19 +477,18 @@ fn a_broken_checkpoint_is_refused_and_changes_nothing() {
     assert!(!broken.exists(), "checking creates nothing");
     std::fs::create_dir(&broken).unwrap();
     refused("empty directory");
-    for file in checkpoint
-        .files
-        .iter()
-        .filter(|file| !file.name.starts_with("OPTIONS"))
-    {
-        let name = std::path::Path::new(&file.name);
+    for name in good.0.keys() {
+        let shown = name.display().to_string();
+        if shown.starts_with("OPTIONS") {
+            continue;
+        }
         let mut missing = good.clone();
         missing.0.remove(name);
         missing.restore(&broken);
-        refused(&format!("without {}", file.name));
+        refused(&format!("without {shown}"));
         good.with(name, good.0[name][..good.0[name].len() / 2].to_vec())
             .restore(&broken);
-        refused(&format!("with half of {}", file.name));
+        refused(&format!("with half of {shown}"));
     }
     good.restore(&broken);
     std::fs::create_dir(broken.join("directory")).unwrap();
@@ -729,7 +715,8 @@ fn statistics_grow_with_the_state() {
     assert_eq!(state.statistics().disk_bytes, 0);
     state.flush().unwrap();
     assert!(state.statistics().disk_bytes > 0);
-    assert_eq!(state.statistics().keys_estimate, 1_000);
+    // The applied id is a key, too.
+    assert_eq!(state.statistics().entries_estimate, 1_001);
 }
 
 /// Converts a state or a checkpoint to the format of an older version, which had no SQL databases.

@@ -410,7 +410,6 @@ impl Store for RocksDbStore {
             disk_bytes: sum(rocksdb::properties::LIVE_SST_FILES_SIZE),
             memory_bytes: sum(rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES),
             table_reader_bytes: sum(rocksdb::properties::ESTIMATE_TABLE_READERS_MEM),
-            keys_estimate: property("data", rocksdb::properties::ESTIMATE_NUM_KEYS).unwrap_or(0),
             entries_estimate: sum(rocksdb::properties::ESTIMATE_NUM_KEYS),
         }
     }
