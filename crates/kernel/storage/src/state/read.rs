@@ -33,10 +33,7 @@ impl ShardState {
         let live = self.live();
         let name = table_name(table)?;
         // Look in the buffer first. Effects that leave it in the meantime are already in RocksDB.
-        let buffered = live
-            .recent
-            .get(table, key, |value| value.map(Bytes::copy_from_slice));
-        match buffered {
+        match live.recent.get(table, key) {
             Some(value) => Ok(value),
             None => live.watch(live.store.get(name, key)),
         }
@@ -50,10 +47,7 @@ impl ShardState {
     pub fn get_in_memory(&self, table: Table, key: &[u8]) -> Result<InMemory, StorageError> {
         let live = self.live();
         let name = table_name(table)?;
-        let buffered = live
-            .recent
-            .get(table, key, |value| value.map(Bytes::copy_from_slice));
-        match buffered {
+        match live.recent.get(table, key) {
             Some(value) => Ok(InMemory::Found(value)),
             None => live.watch(live.store.get_in_memory(name, key)),
         }

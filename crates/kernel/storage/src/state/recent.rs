@@ -24,6 +24,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use cirrus_proto::internal::v1::{LogId, StoredMembership, Table};
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
@@ -290,19 +291,15 @@ impl Recent {
         }
     }
 
-    /// Passes a key's newest change to `read`. Returns `None` if the buffer does not change the
-    /// key; in that case, the caller must read from RocksDB.
-    pub(super) fn get<R>(
-        &self,
-        table: Table,
-        key: &[u8],
-        read: impl FnOnce(Option<&[u8]>) -> R,
-    ) -> Option<R> {
+    /// Returns a copy of a key's newest change: `Some(None)` if it was deleted. Returns `None` if
+    /// the buffer does not change the key; in that case, the caller must read from RocksDB.
+    #[inline]
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
         let buffers = self.buffers.read();
         let change = buffers
             .newest_first()
             .find_map(|buffer| buffer.changes[table as usize].by_key.get(key))?;
-        Some(read(change.as_deref()))
+        Some(change.as_deref().map(Bytes::copy_from_slice))
     }
 
     /// Returns the memory that the buffers take, in bytes.
@@ -388,7 +385,8 @@ mod tests {
     }
 
     fn get(recent: &Recent, key: &[u8]) -> Option<Option<Vec<u8>>> {
-        recent.get(Table::Data, key, |value| value.map(<[u8]>::to_vec))
+        let change = recent.get(Table::Data, key)?;
+        Some(change.map(Vec::from))
     }
 
     #[test]
