@@ -211,8 +211,8 @@ impl Appender {
                 buffer.operation(shard_id, StoredChange::ReplicaId(*replica_id));
             }
             Change::Committed { log_id } => self.note_committed(shard_id, *log_id),
-            Change::Truncate { removed } => {
-                buffer.operation(shard_id, StoredChange::TruncateFrom(*removed.start()));
+            Change::Truncate { from } => {
+                buffer.operation(shard_id, StoredChange::TruncateFrom(*from));
             }
             Change::Purge { log_id } => buffer.operation(shard_id, StoredChange::Purge(*log_id)),
         }
@@ -272,7 +272,7 @@ impl Appender {
             .bytes()
             .map_err(StorageError::file("read the size of", &path))?;
 
-        core.files.insert(segment, file.clone());
+        core.files.write().insert(segment, file.clone());
         self.end = End {
             segment,
             file,
@@ -355,7 +355,8 @@ impl Appender {
                 number < self.end.segment,
                 "the segment that is being written is never freed"
             );
-            if let Some(file) = core.files.remove(number) {
+            let removed = core.files.write().remove(&number);
+            if let Some(file) = removed {
                 self.preparer.retire(number, file);
             }
         }
@@ -450,8 +451,8 @@ fn account_change(
             on_disk.begin_replica(*replica_id, |old| space.freed(old));
         }
         Change::Committed { log_id } => on_disk.committed = *log_id,
-        Change::Truncate { removed } => {
-            on_disk.truncate_from(*removed.start(), |old| space.freed(old));
+        Change::Truncate { from } => {
+            on_disk.truncate_from(*from, |old| space.freed(old));
         }
         Change::Purge { log_id } => on_disk.purge(*log_id, |old| space.freed(old)),
     }

@@ -77,28 +77,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use appender::Appender;
 use cirrus_platform::{Disk, SystemDisk};
 use cirrus_proto::internal::v1::LogOwner;
-use parking_lot::{Mutex, RwLock};
-
 pub use entry::EncodedEntry;
+use parking_lot::{Mutex, RwLock};
+use positions::OnDisk;
+use preparer::Preparer;
 pub use queue::Done;
+use queue::{Operation, Queue};
+use record::SECTOR_BYTES;
 pub use record::fuzz_record;
+use segment::SegmentFiles;
 pub use shard::ShardLog;
+use shard::{REMOVED, Shard};
+use sync_times::SyncTimes;
 pub use sync_times::SyncWatch;
 pub use tail::LogState;
+use tail::Tail;
+use writer::Writer;
 
 use crate::durable_files::create_directory;
 use crate::{InspectedLog, LoggedReplica, StorageError};
-use appender::Appender;
-use positions::OnDisk;
-use preparer::Preparer;
-use queue::{Operation, Queue};
-use record::SECTOR_BYTES;
-use segment::SegmentFiles;
-use shard::{REMOVED, Shard};
-use sync_times::SyncTimes;
-use writer::Writer;
 
 /// Minimum and maximum size of a segment, in bytes. A configured size outside this range is
 /// adjusted.
@@ -270,7 +270,7 @@ impl NodeLog {
             queue,
             cache: CacheBudget::new(config.cache_bytes),
             shards: RwLock::new(shards),
-            files: SegmentFiles::new(recovered.files),
+            files: RwLock::new(recovered.files),
             owner: Mutex::new(recovered.owner),
             last_record,
             // Assume that the log needs compacting. The writer corrects this with its first batch.
@@ -300,7 +300,7 @@ impl NodeLog {
 
         let mut replicas = BTreeMap::new();
         for (shard_id, on_disk) in shards {
-            if let Some(replica) = logged_replica(on_disk) {
+            if let Some(replica) = logged_replica(&on_disk) {
                 replicas.insert(shard_id, replica);
             }
         }
@@ -454,8 +454,8 @@ impl Drop for NodeLog {
 
 /// Describes the replica to which a shard's log belongs; `None` if there has been none yet, or if
 /// it was removed.
-fn logged_replica(on_disk: OnDisk) -> Option<LoggedReplica> {
-    let tail = Shard::recovered(on_disk).tail.into_inner();
+fn logged_replica(on_disk: &OnDisk) -> Option<LoggedReplica> {
+    let tail = Tail::recovered(on_disk);
     if tail.replica_id == 0 || tail.replica_id & REMOVED != 0 {
         return None;
     }

@@ -11,7 +11,6 @@
 //! until there is room.
 
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -66,7 +65,7 @@ pub(super) enum Change {
         log_id: Option<LogId>,
     },
     Truncate {
-        removed: RangeInclusive<u64>,
+        from: u64,
     },
     Purge {
         log_id: LogId,

@@ -57,7 +57,11 @@ pub(super) fn read(
             }
             let file = match locations.last() {
                 Some(last) if last.position.segment == position.segment => last.file.clone(),
-                _ => files.get(position.segment).ok_or_else(missing)?,
+                _ => files
+                    .read()
+                    .get(&position.segment)
+                    .ok_or_else(missing)?
+                    .clone(),
             };
             locations.push(EntryLocation {
                 index,

@@ -118,7 +118,10 @@ pub(super) fn recover(
         segment::remove(disk, &path)?;
     }
     let end = match found {
-        Some(found) => found.make_durable(disk, &files, directory)?,
+        Some(found) => {
+            let file = files[&found.number].clone();
+            found.make_durable(file, directory)?
+        }
         None => first_segment(disk, directory, segment_bytes)?,
     };
     files.insert(end.segment, end.file.clone());
@@ -178,17 +181,8 @@ struct Found {
 impl Found {
     /// Makes the last record durable, since the earlier process may have failed to do so, and
     /// removes the leftovers after it.
-    fn make_durable(
-        self,
-        disk: &dyn Disk,
-        files: &HashMap<u64, Arc<dyn DiskFile>>,
-        directory: &Path,
-    ) -> Result<End, StorageError> {
+    fn make_durable(self, file: Arc<dyn DiskFile>, directory: &Path) -> Result<End, StorageError> {
         let path = path_of(directory, self.number, SEGMENT);
-        let file = match files.get(&self.number) {
-            Some(file) => file.clone(),
-            None => segment::open(disk, &path)?,
-        };
         let (last, offset) = &self.last;
         file.write_all_at(last, *offset)
             .map_err(StorageError::file("write", &path))?;

@@ -40,7 +40,7 @@ pub(super) fn collect(
     while bytes < bytes_max
         && let Some((segment, shard_id, (first, last))) = space.oldest()
     {
-        let file = core.files.get(segment);
+        let file = core.files.read().get(&segment).cloned();
         let mut locations = Vec::new();
         // The index at which the next call continues; `None` if all of the shard's entries in this
         // segment are moved now.

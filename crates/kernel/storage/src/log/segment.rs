@@ -28,26 +28,7 @@ pub(super) const SPARE: &str = "spare";
 const ZEROS_BYTES: usize = 256 << 10;
 
 /// The open segment files, for readers.
-#[derive(Default)]
-pub(super) struct SegmentFiles(RwLock<HashMap<u64, Arc<dyn DiskFile>>>);
-
-impl SegmentFiles {
-    pub(super) fn new(files: HashMap<u64, Arc<dyn DiskFile>>) -> Self {
-        Self(RwLock::new(files))
-    }
-
-    pub(super) fn get(&self, number: u64) -> Option<Arc<dyn DiskFile>> {
-        self.0.read().get(&number).cloned()
-    }
-
-    pub(super) fn insert(&self, number: u64, file: Arc<dyn DiskFile>) {
-        self.0.write().insert(number, file);
-    }
-
-    pub(super) fn remove(&self, number: u64) -> Option<Arc<dyn DiskFile>> {
-        self.0.write().remove(&number)
-    }
-}
+pub(super) type SegmentFiles = RwLock<HashMap<u64, Arc<dyn DiskFile>>>;
 
 pub(super) fn path_of(directory: &Path, number: u64, kind: &str) -> PathBuf {
     // Pad the numbers with zeros, so that names sort in numerical order.

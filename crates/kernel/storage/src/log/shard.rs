@@ -43,13 +43,7 @@ impl Shard {
     /// Creates the data for a log that was recovered from disk. The cache starts empty.
     pub(super) fn recovered(mut on_disk: OnDisk) -> Self {
         on_disk.measure();
-        let tail = Tail::recovered(
-            on_disk.replica_id,
-            on_disk.vote,
-            on_disk.committed,
-            on_disk.last_purged(),
-            on_disk.entries(),
-        );
+        let tail = Tail::recovered(&on_disk);
         Self {
             tail: Mutex::new(tail),
             on_disk: Mutex::new(on_disk),
@@ -187,7 +181,7 @@ impl ShardLog {
         self.remove(|tail| {
             Ok(tail
                 .truncate_after(log_id)?
-                .map(|removed| Change::Truncate { removed }))
+                .map(|from| Change::Truncate { from }))
         })
     }
 
@@ -199,7 +193,7 @@ impl ShardLog {
     /// # Errors
     /// `Refused` if a gap would be left; the error that stopped the log; or `Closed`.
     pub fn purge(&self, log_id: LogId) -> Result<(), StorageError> {
-        self.remove(|tail| Ok(tail.purge(log_id)?.map(|_| Change::Purge { log_id })))
+        self.remove(|tail| Ok(tail.purge(log_id)?.then_some(Change::Purge { log_id })))
     }
 
     /// Like `push`, for a change that removes entries: also subtracts their memory from the size of

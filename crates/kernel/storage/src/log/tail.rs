@@ -15,12 +15,13 @@
 //!   entry's index would not be enough, since the same index is written twice after a truncation.)
 
 use std::collections::VecDeque;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::sync::Arc;
 
 use cirrus_proto::internal::v1::{LogId, Vote};
 
 use super::entry::EncodedEntry;
+use super::positions::OnDisk;
 use crate::StorageError;
 
 /// The bounds of a shard's log.
@@ -67,19 +68,13 @@ pub(super) struct ReadPlan {
 
 impl Tail {
     /// Creates the data for a log that was recovered from disk. The cache starts empty.
-    pub(super) fn recovered(
-        replica_id: u64,
-        vote: Option<Vote>,
-        committed: Option<LogId>,
-        last_purged: Option<LogId>,
-        entries: Option<(u64, LogId)>,
-    ) -> Self {
+    pub(super) fn recovered(on_disk: &OnDisk) -> Self {
         Self {
-            replica_id,
-            vote,
-            committed,
-            last_purged,
-            entries,
+            replica_id: on_disk.replica_id,
+            vote: on_disk.vote,
+            committed: on_disk.committed,
+            last_purged: on_disk.last_purged(),
+            entries: on_disk.entries(),
             ..Self::default()
         }
     }
@@ -151,12 +146,12 @@ impl Tail {
         self.cached_bytes - before
     }
 
-    /// Removes the entries after `log_id`, or all entries if it is `None`. Returns the indexes of
-    /// the removed ones, if there were any.
+    /// Removes the entries after `log_id`, or all entries if it is `None`. Returns the index of the
+    /// first removed one, if there was any.
     pub(super) fn truncate_after(
         &mut self,
         log_id: Option<LogId>,
-    ) -> Result<Option<RangeInclusive<u64>>, StorageError> {
+    ) -> Result<Option<u64>, StorageError> {
         let log_id = log_id.or(self.last_purged);
         if let (Some(log_id), Some(purged)) = (log_id, self.last_purged)
             && log_id.index < purged.index
@@ -182,20 +177,19 @@ impl Tail {
             .filter(|_| from > first)
             .map(|log_id| (first, log_id));
         self.removals += 1;
-        Ok(Some(from..=last.index))
+        Ok(Some(from))
     }
 
     /// Removes the entries up to `log_id`, which may be after the last one if a snapshot was
-    /// installed. Returns the indexes of the removed entries, possibly an empty range. Returns
-    /// `None` if these entries were already purged.
-    pub(super) fn purge(&mut self, log_id: LogId) -> Result<Option<Range<u64>>, StorageError> {
+    /// installed. Returns false if these entries were already purged.
+    pub(super) fn purge(&mut self, log_id: LogId) -> Result<bool, StorageError> {
         if self
             .last_purged
             .is_some_and(|purged| purged.index >= log_id.index)
         {
-            return Ok(None);
+            return Ok(false);
         }
-        let mut removed = 0..0;
+
         if let Some((first, last)) = self.entries {
             if log_id.index.saturating_add(1) < first {
                 return Err(StorageError::Refused(format!(
@@ -203,7 +197,6 @@ impl Tail {
                     log_id.index
                 )));
             }
-            removed = first..log_id.index.min(last.index) + 1;
             while let Some(cached) = self
                 .cached
                 .pop_front_if(|cached| cached.entry.index <= log_id.index)
@@ -214,7 +207,7 @@ impl Tail {
         }
         self.last_purged = Some(log_id);
         self.removals += 1;
-        Ok(Some(removed))
+        Ok(true)
     }
 
     /// Evicts the oldest entries until the cached ones take at most `bytes_target`. Keeps the
@@ -296,6 +289,8 @@ impl Tail {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::ops::RangeInclusive;
+
     use bytes::Bytes;
     use proptest::prelude::*;
 
@@ -339,7 +334,7 @@ mod tests {
     #[test]
     fn an_index_written_twice_is_kept_until_its_second_write() {
         let mut tail = with_entries(1..=5, 1);
-        assert_eq!(tail.truncate_after(Some(id(1, 3))).unwrap(), Some(4..=5));
+        assert_eq!(tail.truncate_after(Some(id(1, 3))).unwrap(), Some(4));
         tail.append(&[entry(2, 4)], 3);
         tail.evict(1, 0);
         assert_eq!(tail.plan_read(1..9, usize::MAX), {
@@ -369,7 +364,7 @@ mod tests {
     #[test]
     fn purging_past_the_end_leaves_an_empty_log_at_that_id() {
         let mut tail = with_entries(1..=3, 1);
-        assert_eq!(tail.purge(id(4, 10)).unwrap(), Some(1..4));
+        assert!(tail.purge(id(4, 10)).unwrap());
         assert_eq!(
             tail.state(),
             LogState {
@@ -379,7 +374,7 @@ mod tests {
         );
         assert!(tail.check_append(&[entry(4, 4)]).is_err());
         assert!(tail.check_append(&[entry(4, 11)]).is_ok());
-        assert_eq!(tail.purge(id(4, 9)).unwrap(), None);
+        assert!(!tail.purge(id(4, 9)).unwrap());
         assert_eq!(tail.cached_bytes(), 0);
     }
 
@@ -395,7 +390,7 @@ mod tests {
     fn truncating_to_nothing_leaves_what_was_purged() {
         let mut tail = with_entries(1..=5, 1);
         tail.purge(id(1, 2)).unwrap();
-        assert_eq!(tail.truncate_after(None).unwrap(), Some(3..=5));
+        assert_eq!(tail.truncate_after(None).unwrap(), Some(3));
         assert_eq!(
             tail.state(),
             LogState {
