@@ -17,7 +17,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut as _, Bytes};
 use cirrus_proto::internal::v1::log_operation::Change;
 use cirrus_proto::internal::v1::{LogOperation, LogOwner, LogRecord, LogShard};
 use prost::Message as _;
@@ -173,10 +173,11 @@ impl RecordBuffer {
                 ))
             })?;
         self.bytes[..4].copy_from_slice(&MAGIC);
-        self.bytes[8..16].copy_from_slice(&id.segment.to_le_bytes());
-        self.bytes[16..24].copy_from_slice(&id.sequence.to_le_bytes());
-        self.bytes[24..28].copy_from_slice(&length.to_le_bytes());
-        self.bytes[28..32].copy_from_slice(&id.salt.to_le_bytes());
+        let mut fields = &mut self.bytes[CHECKED_FROM..HEADER_BYTES];
+        fields.put_u64_le(id.segment);
+        fields.put_u64_le(id.sequence);
+        fields.put_u32_le(length);
+        fields.put_u32_le(id.salt);
         let crc = crc32c::crc32c(&self.bytes[CHECKED_FROM..]);
         self.bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         self.bytes.resize(padded(self.bytes.len()), 0);
@@ -196,28 +197,23 @@ impl IntactRecord {
     /// no complete record.
     pub(super) fn parse(file: &Bytes, offset: usize, segment: u64) -> Option<Self> {
         let header = file.get(offset..)?.first_chunk::<HEADER_BYTES>()?;
-        if header[..4] != MAGIC || header[8..16] != segment.to_le_bytes() {
+        let mut fields = header.strip_prefix(&MAGIC)?;
+        let crc = fields.get_u32_le();
+        if fields.get_u64_le() != segment {
             return None;
         }
-        let number = |from: usize| {
-            u32::from_le_bytes([
-                header[from],
-                header[from + 1],
-                header[from + 2],
-                header[from + 3],
-            ])
-        };
-        // The header has the checksum at offset 4, the sequence number at 16, the payload's length
-        // at 24, and the salt at 28.
-        let sequence = u64::from(number(16)) | u64::from(number(20)) << 32;
+        let sequence = fields.get_u64_le();
+        let length = fields.get_u32_le();
+        let salt = fields.get_u32_le();
+
         let start = offset + HEADER_BYTES;
-        let end = start.checked_add(number(24) as usize)?;
+        let end = start.checked_add(length as usize)?;
         let checked = file.get(offset + CHECKED_FROM..end)?;
-        (crc32c::crc32c(checked) == number(4)).then(|| Self {
+        (crc32c::crc32c(checked) == crc).then(|| Self {
             id: RecordId {
                 segment,
                 sequence,
-                salt: number(28),
+                salt,
             },
             payload: file.slice(start..end),
         })
