@@ -2,21 +2,16 @@
 //! continues as a follower that knows the new leaders, so that it can still forward requests to
 //! them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_storage::NodeLog;
-use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
+use super::Replication;
 use crate::health::connectivity::Connectivity;
-use crate::health::disk_health::DiskHealth;
-use crate::health::disk_reports::unfit_to_lead;
 use crate::raft::quorum::is_quorum;
 use crate::shard::{LeaderView, Quiesced, Shard, quiescence};
-use crate::transport::links::Links;
 
 /// Time limit for a voter to become leader. A healthy voter needs only a few milliseconds.
 const TRANSFER_BOUND: Duration = Duration::from_millis(500);
@@ -30,27 +25,19 @@ pub const EXTENDED_HAND_OVER_MAX: Duration = quiescence::GRACE.saturating_add(SL
 /// the pings name the next leader so far.
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(20));
 
-/// Passes the leadership of a stopping node's shards to other nodes.
-pub(super) struct HandOver<'a> {
-    links: &'a Links,
-    log: &'a NodeLog,
-}
-
-impl<'a> HandOver<'a> {
-    pub(super) fn new(links: &'a Links, log: &'a NodeLog) -> Self {
-        HandOver { links, log }
-    }
-
-    /// Returns once other nodes lead these shards. Each shard gets `bound` for that, after the wait
-    /// for its open transactions, or more if its elections take longer.
-    pub(super) async fn run(
+impl Replication {
+    /// Hands over the leadership of every shard that has another reachable voter, and waits until
+    /// the new leader has taken over. `preferred` suggests a voter, which is chosen if it is ready.
+    /// All groups keep running, but no longer start elections. Each shard gets `bound`, after the
+    /// wait for its open transactions ([`Shard::quiesce`]), or more if its elections take longer.
+    pub async fn hand_over(
         &self,
-        shards: &BTreeMap<u32, Arc<Shard>>,
         bound: Duration,
         preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>,
     ) {
+        let shards = self.shards();
         // Otherwise, the new leaders would hand the shards back if the stop takes some seconds.
-        self.links.peers().announce_stop();
+        self.peers().announce_stop();
 
         let handed_over = shards.values().map(|shard| {
             shard.resign();
@@ -77,7 +64,7 @@ impl<'a> HandOver<'a> {
         if shard.has_no_other_voter() || !self.reaches_quorum(shard) {
             return None;
         }
-        Some(shard.quiesce(DiskHealth::of(self.log)).await)
+        Some(shard.quiesce(self.disk()).await)
     }
 
     /// Returns once another node leads the shard, or no other node can.
@@ -89,9 +76,9 @@ impl<'a> HandOver<'a> {
             && !shard.has_no_other_voter()
             && self.reaches_quorum(shard)
         {
-            let connectivity = self.links.peers().contacts().connectivity(Instant::now());
+            let connectivity = self.connectivity();
             // A leader that cannot connect to this node never announces itself here.
-            let own_id = self.links.peers().own().node_id;
+            let own_id = self.node().node_id;
             if let Some(successor) = shard.successor()
                 && connectivity.broken.contains(&(successor, own_id))
             {
@@ -131,7 +118,7 @@ impl<'a> HandOver<'a> {
         preferred: Option<u64>,
     ) -> Option<u64> {
         let targets = shard.transfer_targets();
-        let unfit = unfit_to_lead(self.log, self.links.peers());
+        let unfit = self.unfit_to_lead();
         let damaged = shard.report().damaged;
         let drawbacks = |target: &u64| {
             let is_damaged = damaged.contains(target);
@@ -144,12 +131,14 @@ impl<'a> HandOver<'a> {
         };
         targets
             .into_iter()
-            .filter(|target| self.links.is_connected(*target))
+            .filter(|target| self.is_connected(*target))
             .min_by_key(drawbacks)
     }
 
-    /// Stops those of the groups that this node leads without a quorum.
-    pub(super) async fn stop_stranded(&self, shards: &BTreeMap<u32, Arc<Shard>>) {
+    /// Stops the groups that this node leads without a quorum, so that requests waiting for a
+    /// commit are answered immediately instead of at their deadline.
+    pub async fn stop_stranded(&self) {
+        let shards = self.shards();
         let stranded = shards
             .values()
             .filter(|shard| shard.believes_to_lead() && !self.reaches_quorum(shard));
@@ -158,15 +147,11 @@ impl<'a> HandOver<'a> {
 
     /// Whether the links to a quorum of the voters are working.
     fn reaches_quorum(&self, shard: &Shard) -> bool {
-        let server = shard.group().server_metrics();
-        let membership = server
-            .borrow_watched()
-            .membership_config
-            .membership()
-            .clone();
-        let own_id = self.links.peers().own().node_id;
+        let members = shard.stored_membership();
+        let membership = members.membership();
+        let own_id = self.node().node_id;
         let is_reached = |replica_id: &u64| match membership.get_node(replica_id) {
-            Some(node) => node.node_id == own_id || self.links.is_connected(node.node_id),
+            Some(node) => node.node_id == own_id || self.is_connected(node.node_id),
             None => false,
         };
         is_quorum(membership.get_joint_config(), is_reached)

@@ -27,43 +27,48 @@ use crate::transport::link::Target;
 /// again.
 const SPLIT_BOUND: Duration = Duration::from_secs(60);
 
-/// Receives a snapshot from a leader and installs it. `certified_id` is the node that the sender's
-/// certificate names.
-pub(super) async fn receive_snapshot(
-    replication: &Arc<Replication>,
-    mut incoming: Streaming<pb::SnapshotChunk>,
-    certified_id: Option<u64>,
-) -> Result<pb::InstallSnapshotResponse, Status> {
-    let files = &replication.files;
-    let header = receive_header(&mut incoming)
-        .await
-        .map_err(Status::invalid_argument)?;
+impl Replication {
+    /// Receives a snapshot from a leader and installs it. `certified_id` is the node that the
+    /// sender's certificate names.
+    ///
+    /// # Errors
+    /// INVALID_ARGUMENT for an incomplete transfer, UNAVAILABLE if there is no such replica.
+    pub async fn serve_snapshot(
+        self: &Arc<Self>,
+        mut incoming: Streaming<pb::SnapshotChunk>,
+        certified_id: Option<u64>,
+    ) -> Result<pb::InstallSnapshotResponse, Status> {
+        let files = &self.files;
+        let header = receive_header(&mut incoming)
+            .await
+            .map_err(Status::invalid_argument)?;
 
-    // The promise lasts until the snapshot is installed, since the disk has both states until then.
-    let promised = admit(replication, &header, certified_id).await?;
-    let folder = files.snapshots_of(header.target.shard_id);
-    let received = receive_files(incoming, header, files.disk(), &folder, &promised)
-        .await
-        .map_err(Status::invalid_argument)?;
-    check_files(files, &received).await?;
+        // The promise lasts until the snapshot is installed, since the disk has both states until then.
+        let promised = admit(self, &header, certified_id).await?;
+        let folder = files.snapshots_of(header.target.shard_id);
+        let received = receive_files(incoming, header, files.disk(), &folder, &promised)
+            .await
+            .map_err(Status::invalid_argument)?;
+        check_files(files, &received).await?;
 
-    // The transfer may have taken long, so look for the replica again.
-    let Ok(shard) = find_recipient(replication, received.target) else {
-        return Err(Status::unavailable("the replica stopped"));
-    };
-    check_sender(&shard, received.vote, certified_id)?;
+        // The transfer may have taken long, so look for the replica again.
+        let Ok(shard) = find_recipient(self, received.target) else {
+            return Err(Status::unavailable("the replica stopped"));
+        };
+        check_sender(&shard, received.vote, certified_id)?;
 
-    let vote = match received.purpose {
-        Purpose::CatchUp => Some(vote_to_pb(&install(&shard, received).await?)),
-        Purpose::Rebuild => {
-            let vote = shard.log().vote();
-            // The rebuild stops the group, so it must go on even if the sender gives up.
-            let rebuilding = tokio::spawn(replication.clone().rebuild(shard, received));
-            rebuilding.await.map_err(stopped)??;
-            vote
-        }
-    };
-    Ok(pb::InstallSnapshotResponse { vote })
+        let vote = match received.purpose {
+            Purpose::CatchUp => Some(vote_to_pb(&install(&shard, received).await?)),
+            Purpose::Rebuild => {
+                let vote = shard.log().vote();
+                // The rebuild stops the group, so it must go on even if the sender gives up.
+                let rebuilding = tokio::spawn(self.clone().rebuild(shard, received));
+                rebuilding.await.map_err(stopped)??;
+                vote
+            }
+        };
+        Ok(pb::InstallSnapshotResponse { vote })
+    }
 }
 
 /// Checks that a replica wants the announced snapshot, and reserves the disk space for it.

@@ -33,7 +33,6 @@ use std::time::Duration;
 
 use cirrus_platform::{Machine, threads};
 use cirrus_proto::cipher::Cipher;
-use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::LogOwner;
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{CATALOG_SHARD, Failure};
@@ -41,7 +40,6 @@ use cirrus_storage::{SharedResources, StorageConfig, SyncWatch, remove_directory
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
 
 pub use self::groups::WantedReplica;
 pub use self::hand_over::EXTENDED_HAND_OVER_MAX;
@@ -56,9 +54,7 @@ use crate::replication::backlog::watch_backlog;
 use crate::replication::damage::watch_damage;
 use crate::replication::failover::replace_ended_leaders;
 use crate::replication::groups::Groups;
-use crate::replication::hand_over::HandOver;
 use crate::replication::heartbeats::share_heartbeats;
-use crate::replication::install::receive_snapshot;
 use crate::replication::leftovers::drop_leftovers;
 use crate::replication::ownership::{ClaimedLog, claim_log};
 use crate::replication::read_rounds::run_read_rounds;
@@ -244,6 +240,10 @@ impl Replication {
         self.handovers.lock().take()
     }
 
+    fn peers(&self) -> &Arc<Peers> {
+        self.context.links.peers()
+    }
+
     /// Returns this node's identity, as others know it.
     pub fn node(&self) -> &Node {
         self.context.links.peers().own()
@@ -409,40 +409,6 @@ impl Replication {
             stream,
             certified_id,
         )
-    }
-
-    /// Receives a snapshot from a leader and installs it.
-    ///
-    /// # Errors
-    /// INVALID_ARGUMENT for an incomplete transfer, UNAVAILABLE if there is no such replica.
-    pub async fn serve_snapshot(
-        self: &Arc<Self>,
-        incoming: Streaming<pb::SnapshotChunk>,
-        certified_id: Option<u64>,
-    ) -> Result<pb::InstallSnapshotResponse, Status> {
-        receive_snapshot(self, incoming, certified_id).await
-    }
-
-    /// Hands over the leadership of every shard that has another reachable voter, and waits until
-    /// the new leader has taken over. `preferred` suggests a voter, which is chosen if it is ready.
-    /// All groups keep running, but no longer start elections. The wait for open transactions
-    /// ([`Shard::quiesce`]) comes on top of `bound`.
-    pub async fn hand_over(
-        &self,
-        bound: Duration,
-        preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>,
-    ) {
-        HandOver::new(&self.context.links, &self.context.log)
-            .run(&self.shards(), bound, preferred)
-            .await;
-    }
-
-    /// Stops the groups that this node leads without a quorum, so that requests waiting for a
-    /// commit are answered immediately instead of at their deadline.
-    pub async fn stop_stranded(&self) {
-        HandOver::new(&self.context.links, &self.context.log)
-            .stop_stranded(&self.shards())
-            .await;
     }
 
     /// Stops every group, and flushes its state. Call [`Replication::hand_over`] first.

@@ -104,8 +104,7 @@ impl Rebuilder {
                 continue;
             }
 
-            let server = shard.group().server_metrics();
-            let members = server.borrow_watched().membership_config.clone();
+            let members = shard.stored_membership();
             for (&replica_id, node) in members.membership().nodes() {
                 let target = Target {
                     shard_id,

@@ -264,8 +264,7 @@ impl Trimmer {
 fn log_status(shard: &Shard, links: &Links) -> LogStatus {
     let data_metrics = shard.group().data_metrics();
     let metrics = data_metrics.borrow_watched();
-    let server_metrics = shard.group().server_metrics();
-    let members = server_metrics.borrow_watched().membership_config.clone();
+    let members = shard.stored_membership();
     let index = |log_id: &Option<LogId>| log_id.map(|log_id| log_id.index);
 
     // Only a leader has metrics about its followers.

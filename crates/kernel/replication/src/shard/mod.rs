@@ -516,7 +516,7 @@ impl Shard {
     }
 
     /// Returns the newest membership that this replica knows. It may not be committed yet.
-    fn stored_membership(&self) -> Arc<StoredMembership> {
+    pub(crate) fn stored_membership(&self) -> Arc<StoredMembership> {
         let server = self.group.server_metrics();
         server.borrow_watched().membership_config.clone()
     }
