@@ -163,9 +163,9 @@ impl Executor {
     /// Waits for a message. Returns [`Message::Due`] if `wakes_at` comes first.
     async fn next_message(&mut self) -> Option<Message> {
         let Some(wakes_at) = self.wakes_at.take() else {
-            return self.inbox.wait().await;
+            return self.inbox.recv().await;
         };
-        match tokio::time::timeout_at(wakes_at, self.inbox.wait()).await {
+        match tokio::time::timeout_at(wakes_at, self.inbox.recv()).await {
             Ok(message) => message,
             Err(_elapsed) => Some(Message::Due),
         }
@@ -185,9 +185,9 @@ impl Executor {
         // arrive together are also evaluated together.
         tokio::task::yield_now().await;
 
-        match self.inbox.poll() {
-            Some(message) => self.handle_messages(message, leadership, scheduler),
-            None => ControlFlow::Continue(()),
+        match self.inbox.try_recv() {
+            Ok(message) => self.handle_messages(message, leadership, scheduler),
+            Err(_empty) => ControlFlow::Continue(()),
         }
     }
 
@@ -224,7 +224,7 @@ impl Executor {
                     return ControlFlow::Break(());
                 }
             }
-            next = self.inbox.poll();
+            next = self.inbox.try_recv().ok();
         }
         ControlFlow::Continue(())
     }
@@ -356,7 +356,7 @@ impl Executor {
     /// outcome would count as unknown.
     fn close_inbox(&mut self) {
         self.inbox.close();
-        while let Some(message) = self.inbox.poll() {
+        while let Ok(message) = self.inbox.try_recv() {
             if let Message::Command(envelope) = message {
                 envelope.answer(Err(replica_stopped()));
             }

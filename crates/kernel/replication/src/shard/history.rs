@@ -15,6 +15,7 @@ use cirrus_storage::{EncodedEntry, ShardLog};
 use prost::Message as _;
 use tokio::sync::mpsc;
 
+use super::Shard;
 use super::window::IN_FLIGHT_MAX;
 use crate::raft::positions::{AppliedBatch, Positions};
 use crate::raft::state_machine::admits;
@@ -29,27 +30,19 @@ const SKIPPED_MAX: usize = IN_FLIGHT_MAX;
 /// At most this many entries are read to find a fence. The first few dozen usually decide.
 const SEARCHED_MAX: usize = 256;
 
-/// The applied part of a replica's log.
-#[derive(Clone)]
-pub(super) struct History {
-    log: ShardLog,
-    positions: Arc<Positions>,
-}
-
-impl History {
-    pub(super) fn new(log: ShardLog, positions: Arc<Positions>) -> Self {
-        History { log, positions }
-    }
-
+impl Shard {
     /// Returns the position after the last applied entry. It has slots only if the shard has taken
     /// part in a split.
-    pub(super) fn position(&self) -> LogCursor {
+    pub fn position(&self) -> LogCursor {
         self.positions.applied()
     }
 
     /// Returns the earliest position from which the log can be read, with the slots of
     /// [`Self::position`].
-    pub(super) async fn first_position(&self) -> Result<LogCursor, Failure> {
+    ///
+    /// # Errors
+    /// INTERNAL if the log is unreadable.
+    pub async fn first_position(&self) -> Result<LogCursor, Failure> {
         let log = self.log.clone();
         let applied = self.position();
         let Some(purged) = log.state().last_purged else {
@@ -102,42 +95,31 @@ impl History {
         Ok(found.unwrap_or(remembered))
     }
 
-    pub(super) fn tail(&self) -> LogTail {
+    /// Begins to pass on the entries that this replica applies. That ends an earlier tail.
+    pub fn tail_log(&self) -> LogTail {
         let (after_index, batches) = self.positions.subscribe();
         LogTail {
-            history: self.clone(),
+            log: self.log.clone(),
+            positions: self.positions.clone(),
             after_index,
             batches,
         }
     }
 
     /// Returns the next applied entries after a cursor. The segment is empty if there are none.
-    pub(super) async fn read(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
-        let log = self.log.clone();
-        let applied = self.position().index;
-        if applied < cursor.index {
-            return Ok(LogSegment::empty_at(&cursor));
-        }
-
-        let reading = move || {
-            if !fits(&log, &cursor)? {
-                return Err(cursor.misfit());
-            }
-            if applied == cursor.index {
-                return Ok(LogSegment::empty_at(&cursor));
-            }
-            read(&log, &cursor, applied)
-        };
-        threads::spawn_blocking(reading)
-            .await
-            .map_err(Failure::internal)?
+    ///
+    /// # Errors
+    /// HISTORY_PURGED, also if the cursor does not fit the log; INTERNAL if the log is unreadable.
+    pub async fn read_log(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
+        read_applied(&self.log, &self.positions, cursor).await
     }
 }
 
 /// The entries that a replica applies, without reading or decoding them again. A replica has one of
 /// these at a time.
 pub struct LogTail {
-    history: History,
+    log: ShardLog,
+    positions: Arc<Positions>,
     /// The batches have the entries after this one. Earlier ones come from the log.
     after_index: u64,
     batches: mpsc::Receiver<AppliedBatch>,
@@ -149,7 +131,7 @@ impl LogTail {
     /// got a snapshot. Dropping the future loses nothing.
     ///
     /// # Errors
-    /// Like [`Shard::read_log`](crate::Shard::read_log).
+    /// Like [`Shard::read_log`].
     pub async fn next(&mut self, cursor: &LogCursor) -> Result<Option<LogSegment>, Failure> {
         while cursor.index >= self.after_index {
             let Some(batch) = self.batches.recv().await else {
@@ -164,8 +146,35 @@ impl LogTail {
         }
 
         // The cursor is before the entries that the batches have.
-        self.history.read(*cursor).await.map(Some)
+        let segment = read_applied(&self.log, &self.positions, *cursor).await?;
+        Ok(Some(segment))
     }
+}
+
+/// Returns the next applied entries after a cursor. The segment is empty if there are none.
+async fn read_applied(
+    log: &ShardLog,
+    positions: &Positions,
+    cursor: LogCursor,
+) -> Result<LogSegment, Failure> {
+    let log = log.clone();
+    let applied = positions.applied().index;
+    if applied < cursor.index {
+        return Ok(LogSegment::empty_at(&cursor));
+    }
+
+    let reading = move || {
+        if !fits(&log, &cursor)? {
+            return Err(cursor.misfit());
+        }
+        if applied == cursor.index {
+            return Ok(LogSegment::empty_at(&cursor));
+        }
+        read(&log, &cursor, applied)
+    };
+    threads::spawn_blocking(reading)
+        .await
+        .map_err(Failure::internal)?
 }
 
 /// Returns the part of a batch that follows a cursor.

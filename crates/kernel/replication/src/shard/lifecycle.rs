@@ -1,16 +1,12 @@
 //! Stops a replica's group and executor, and notices if they end by themselves.
 
 use std::fmt::Display;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use openraft::errors::Fatal;
-use parking_lot::Mutex;
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
-use crate::raft::group::Group;
-use crate::shard::LeaderView;
-use crate::shard::mailbox::{Mailbox, Message};
+use crate::shard::Shard;
+use crate::shard::mailbox::Message;
 
 /// Returns why a Raft group has ended, in words for an operator. openraft puts the names of its own
 /// types before a storage error's text, and has no accessor for that text.
@@ -22,36 +18,13 @@ pub(super) fn describe_fatal(fatal: &impl Display) -> String {
     }
 }
 
-/// The running tasks of a replica.
-pub(super) struct Lifecycle {
-    shard_id: u32,
-    group: Group,
-    mailbox: Mailbox,
-    executor: Mutex<Option<JoinHandle<()>>>,
-    stopping: AtomicBool,
-}
-
-impl Lifecycle {
-    pub(super) fn new(
-        shard_id: u32,
-        group: Group,
-        mailbox: Mailbox,
-        executor: JoinHandle<()>,
-    ) -> Self {
-        Lifecycle {
-            shard_id,
-            group,
-            mailbox,
-            executor: Mutex::new(Some(executor)),
-            stopping: Default::default(),
-        }
-    }
-
+impl Shard {
     /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped
     /// on purpose.
-    pub(super) async fn failed(&self, mut leader: watch::Receiver<LeaderView>) -> Option<String> {
+    pub(crate) async fn failed(&self) -> Option<String> {
         // The channel closes when openraft's core ends, even if the core panics. So do openraft's
         // own channels, but they would wake this task for each entry.
+        let mut leader = self.leader();
         let core_ended = async { while leader.changed().await.is_ok() {} };
         let executor_ended = self.mailbox.closed();
         let only_executor_ended = tokio::select! {
@@ -76,20 +49,23 @@ impl Lifecycle {
         }
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
+    /// Whether the group has been told to stop.
+    pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
 
-    pub(super) async fn stop(&self) {
+    /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica
+    /// fall behind the others on its node.
+    pub async fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         self.mailbox.tell(Message::Stop);
 
-        let executor = self.executor.lock().take();
+        let executor = self.executor_task.lock().take();
         if let Some(executor) = executor
             && let Err(error) = executor.await
         {
             tracing::error!(
-                shard = self.shard_id,
+                shard = self.id,
                 %error,
                 "the shard's executor had panicked; this is a bug in Cirrus, please report it"
             );
@@ -97,11 +73,16 @@ impl Lifecycle {
 
         if let Err(error) = self.group.try_shutdown().await {
             tracing::error!(
-                shard = self.shard_id,
+                shard = self.id,
                 %error,
                 "the shard's Raft group did not stop cleanly; this is a bug in Cirrus, please \
                  report it"
             );
         }
+
+        self.followers.end_streams();
+        // A restarted group may split the same state while reads that began on this one are still
+        // running.
+        self.splits.forget();
     }
 }

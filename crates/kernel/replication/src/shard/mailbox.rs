@@ -304,13 +304,13 @@ pub(crate) fn mailbox_full(refusal: Failure, doing: &str) -> Failure {
 
 impl Mailbox {
     pub(crate) fn new(capacity: usize) -> (Mailbox, Inbox) {
-        let (sender, receiver) = mpsc::unbounded_channel();
+        let (sender, inbox) = mpsc::unbounded_channel();
         let mailbox = Mailbox {
             sender,
             limiter: Limiter::new("commands for a shard", capacity),
             capacity,
         };
-        (mailbox, Inbox { receiver })
+        (mailbox, inbox)
     }
 
     /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its
@@ -388,26 +388,7 @@ impl Drop for PlaceGuard {
 }
 
 /// The receiving side of a mailbox.
-pub(crate) struct Inbox {
-    receiver: mpsc::UnboundedReceiver<Message>,
-}
-
-impl Inbox {
-    /// Waits for a message. Returns `None` once every sender is gone.
-    pub(crate) async fn wait(&mut self) -> Option<Message> {
-        self.receiver.recv().await
-    }
-
-    /// Returns the next message if one is waiting.
-    pub(crate) fn poll(&mut self) -> Option<Message> {
-        self.receiver.try_recv().ok()
-    }
-
-    /// Refuses further messages.
-    pub(crate) fn close(&mut self) {
-        self.receiver.close();
-    }
-}
+pub(crate) type Inbox = mpsc::UnboundedReceiver<Message>;
 
 #[cfg(test)]
 mod tests {
@@ -446,7 +427,7 @@ mod tests {
         assert_eq!(failure.reason, Reason::MailboxFull);
         assert!(failure.retry_after.is_some());
         assert_eq!(mailbox.waiting(), 2);
-        drop(inbox.poll());
+        drop(inbox.try_recv());
         mailbox.submit(envelope()).unwrap();
     }
 }

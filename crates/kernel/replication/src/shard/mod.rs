@@ -44,7 +44,7 @@ mod written_keys;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{Leadership, OwnSlots};
@@ -53,7 +53,9 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{NodeLog, ShardLog, ShardState, create_scratch_directory};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 pub use self::history::LogTail;
@@ -70,6 +72,7 @@ use crate::raft::group::Group;
 use crate::raft::lease::Lease;
 use crate::raft::log::LogStore;
 use crate::raft::network::NetworkFactory;
+use crate::raft::positions::Positions;
 use crate::raft::splits::Splits;
 use crate::raft::state_hash::ApplyStops;
 use crate::raft::state_machine::StateMachine;
@@ -79,9 +82,7 @@ use crate::shard::catch_up::{CatchUp, CaughtUpIndex};
 use crate::shard::divergence::Divergence;
 use crate::shard::evaluation::Evaluation;
 use crate::shard::executor::{Executor, ExecutorMetrics};
-use crate::shard::history::History;
 use crate::shard::leader_contact::announce;
-use crate::shard::lifecycle::Lifecycle;
 use crate::shard::load::Load;
 use crate::shard::mailbox::{Mailbox, Message};
 use crate::shard::read_index::{LedShard, ReadIndex};
@@ -120,11 +121,12 @@ pub struct Shard {
     applied: Arc<AppliedIndex>,
     head: reads::CachedHead,
     loans: loans::Loans,
-    history: History,
+    positions: Arc<Positions>,
     apply_stops: Arc<ApplyStops>,
     leader: watch::Receiver<LeaderView>,
     caught_up_index: CaughtUpIndex,
-    lifecycle: Lifecycle,
+    stopping: AtomicBool,
+    executor_task: Mutex<Option<JoinHandle<()>>>,
     executor_steps: Arc<AtomicU64>,
     divergence: Divergence,
     open: OpenIds,
@@ -324,7 +326,6 @@ impl Shard {
         metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string())
             .increment(0);
         let executor_task = tokio::spawn(executor.run(scheduler));
-        let lifecycle = Lifecycle::new(shard_id, group.clone(), mailbox.clone(), executor_task);
 
         Ok(Arc::new(Shard {
             id: shard_id,
@@ -335,7 +336,7 @@ impl Shard {
             clock,
             limits: context.limits.clone(),
             mailbox,
-            history: History::new(log.clone(), positions),
+            positions,
             log,
             log_bytes: metrics::gauge!("cirrus_shard_log_bytes", "shard" => shard_id.to_string()),
             followers,
@@ -352,7 +353,8 @@ impl Shard {
             apply_stops,
             leader,
             caught_up_index,
-            lifecycle,
+            stopping: AtomicBool::new(false),
+            executor_task: Mutex::new(Some(executor_task)),
             executor_steps,
             divergence: Divergence::default(),
             open,
@@ -483,7 +485,7 @@ impl Shard {
     /// Whether this replica leads the shard, as far as it knows.
     pub fn leads(&self) -> bool {
         // Once the group has stopped, nothing updates the view any more.
-        self.leader.borrow().is_here && !self.lifecycle.is_stopping()
+        self.leader.borrow().is_here && !self.is_stopping()
     }
 
     /// Whether this replica considers itself the leader, even if it cannot reach a quorum.
@@ -605,27 +607,6 @@ impl Shard {
 
     /// Whether the replica accepts messages from its peers.
     pub(crate) fn takes_part(&self) -> bool {
-        !self.lifecycle.is_stopping() && !self.divergence.is_found()
-    }
-
-    /// Whether the group has been told to stop.
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.lifecycle.is_stopping()
-    }
-
-    /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped
-    /// on purpose.
-    pub(crate) async fn failed(&self) -> Option<String> {
-        self.lifecycle.failed(self.leader()).await
-    }
-
-    /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica
-    /// fall behind the others on its node.
-    pub async fn stop(&self) {
-        self.lifecycle.stop().await;
-        self.followers.end_streams();
-        // A restarted group may split the same state while reads that began on this one are still
-        // running.
-        self.splits.forget();
+        !self.is_stopping() && !self.divergence.is_found()
     }
 }

@@ -1,11 +1,11 @@
-//! Reads of a replica: the barriers before a read of its state, and reads of its log and its hash.
+//! Reads of a replica: the barriers before a read of its state, and reads of its hash.
 
 use std::time::Duration;
 
 use cirrus_kv::{ShardHead, Transaction, View};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, LogCursor, LogId, LogSegment, SweepExpired};
+use cirrus_proto::internal::v1::{Command, LogId, SweepExpired};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::StateHash;
@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Shard;
-use super::history::LogTail;
 use crate::errors::no_quorum;
 use crate::raft::state_hash::{Pause, hash_paused};
 use crate::state_view::{MemoryView, StateView};
@@ -154,34 +153,6 @@ impl Shard {
                 Err(failure) => Err(failure),
             }
         })
-    }
-
-    /// Returns the position after the last applied entry. It has slots only if the shard has taken
-    /// part in a split.
-    pub fn position(&self) -> LogCursor {
-        self.history.position()
-    }
-
-    /// Returns the earliest position from which the log can be read, with the slots of
-    /// [`Shard::position`].
-    ///
-    /// # Errors
-    /// INTERNAL if the log is unreadable.
-    pub async fn first_position(&self) -> Result<LogCursor, Failure> {
-        self.history.first_position().await
-    }
-
-    /// Returns the next applied entries after a cursor. The segment is empty if there are none.
-    ///
-    /// # Errors
-    /// HISTORY_PURGED, also if the cursor does not fit the log; INTERNAL if the log is unreadable.
-    pub async fn read_log(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
-        self.history.read(cursor).await
-    }
-
-    /// Begins to pass on the entries that this replica applies. That ends an earlier tail.
-    pub fn tail_log(&self) -> LogTail {
-        self.history.tail()
     }
 
     /// Returns the hash of this replica's state after the entry at `index`. Reads the whole state

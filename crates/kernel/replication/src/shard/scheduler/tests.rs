@@ -99,7 +99,7 @@ impl Harness {
     }
 
     fn next(&mut self) -> Option<Box<Envelope>> {
-        while let Some(message) = self.inbox.poll() {
+        while let Ok(message) = self.inbox.try_recv() {
             match message {
                 Message::Command(envelope) => self.scheduler.push(envelope),
                 Message::Event(event) => self.scheduler.handle(*event),
