@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::{Failure, Reason};
-use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
+use openraft::{ChangeMembers, RaftMetrics};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -30,13 +30,14 @@ const TRANSFER_LAG_MAX: u64 = 100;
 const SUCCESSOR_POLL: Duration = Duration::from_millis(50);
 
 /// A replica of a group.
-struct Member {
-    replica_id: u64,
-    node: Node,
-    votes: bool,
-    has_lost_data: bool,
-    /// Whether the replica has answered this leader.
-    has_answered: bool,
+pub(super) struct Member {
+    pub(super) replica_id: u64,
+    pub(super) node: Node,
+    pub(super) votes: bool,
+    pub(super) has_lost_data: bool,
+    /// On the leader, once the replica has answered: the index of the last entry that it is known
+    /// to have.
+    pub(super) matched_index: Option<u64>,
 }
 
 impl Member {
@@ -210,7 +211,7 @@ impl Shard {
         let members = self.members();
         let has_working_voter = |node_id| {
             let mut on_node = members.iter().filter(|member| member.is_on(node_id));
-            on_node.any(|member| member.is_intact_voter() && member.has_answered)
+            on_node.any(|member| member.is_intact_voter() && member.matched_index.is_some())
         };
 
         let idle: BTreeSet<u64> = members
@@ -247,9 +248,14 @@ impl Shard {
     /// Returns the group's replicas, sorted by id.
     fn members(&self) -> Vec<Member> {
         let metrics = self.group().metrics().borrow_watched().clone();
+        self.members_in(&metrics)
+    }
+
+    /// Like [`Self::members`], as of these metrics.
+    pub(super) fn members_in(&self, metrics: &RaftMetrics<TypeConfig>) -> Vec<Member> {
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let matched = metrics.replication.unwrap_or_default();
+        let progress = metrics.replication.as_ref();
 
         let mut members = Vec::new();
         for (&replica_id, node) in membership.nodes() {
@@ -257,11 +263,12 @@ impl Shard {
                 shard_id: self.id(),
                 replica_id,
             };
+            let matched = progress.and_then(|progress| *progress.get(&replica_id)?);
             members.push(Member {
                 replica_id,
                 votes: voters.contains(&replica_id),
                 has_lost_data: self.links().is_gone(target, node),
-                has_answered: matches!(matched.get(&replica_id), Some(Some(_))),
+                matched_index: matched.map(|log_id| log_id.index),
                 node: node.clone(),
             });
         }

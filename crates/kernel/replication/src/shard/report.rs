@@ -8,9 +8,9 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::Shard;
+use super::membership::Member;
 use crate::node::Node;
 use crate::raft::convert::membership_to_pb;
-use crate::transport::link::Target;
 
 /// A replica's status.
 #[derive(Clone, Debug, Default)]
@@ -49,21 +49,10 @@ pub struct ShardReport {
     pub matched: BTreeMap<u64, u64>,
 }
 
-/// What is known about one of a group's replicas.
-struct ReplicaStatus<'a> {
-    node: &'a Node,
-    votes: bool,
-    has_lost_data: bool,
-    /// On the leader: the index of the last entry that the replica is known to have.
-    matched_index: Option<u64>,
-    /// On the leader: whether it is sending the replica a snapshot.
-    awaits_snapshot: bool,
-}
-
 impl ShardReport {
     /// Lists a replica under its node. Of several intact replicas on one node, only the first is
-    /// listed.
-    fn add_replica(&mut self, replica: ReplicaStatus<'_>) {
+    /// listed. `awaits_snapshot` says whether this leader is sending it a snapshot.
+    fn add_replica(&mut self, replica: Member, awaits_snapshot: bool) {
         let node_id = replica.node.node_id;
         if replica.votes && replica.has_lost_data {
             self.lost_voters.insert(node_id);
@@ -86,10 +75,10 @@ impl ShardReport {
         } else {
             self.learners.insert(node_id);
         }
-        if replica.votes && replica.awaits_snapshot {
+        if replica.votes && awaits_snapshot {
             self.voters_awaiting_snapshot.insert(node_id);
         }
-        self.nodes.insert(node_id, replica.node.clone());
+        self.nodes.insert(node_id, replica.node);
         if let Some(index) = replica.matched_index {
             self.matched.insert(node_id, index);
         }
@@ -144,8 +133,6 @@ impl Shard {
     pub fn report(&self) -> ShardReport {
         let metrics = self.group.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let matched = metrics.replication.unwrap_or_default();
 
         let mut report = ShardReport {
             role: match metrics.state {
@@ -167,30 +154,18 @@ impl Shard {
         };
 
         // Look at voters first, since a node with a voter needs no learner.
-        let mut members: Vec<(&u64, &Node)> = membership.nodes().collect();
-        members.sort_by_key(|(replica_id, _)| !voters.contains(replica_id));
+        let mut members = self.members_in(&metrics);
+        members.sort_by_key(|member| !member.votes);
 
-        for (&replica_id, node) in members {
-            if metrics.current_leader == Some(replica_id) {
-                report.leader = Some(node.node_id);
+        for member in members {
+            if metrics.current_leader == Some(member.replica_id) {
+                report.leader = Some(member.node.node_id);
             }
 
-            let target = Target {
-                shard_id: self.id,
-                replica_id,
-            };
-            let last_matched = matched.get(&replica_id).cloned().flatten();
-            let matched_index = last_matched.map(|log_id| log_id.index);
             // The record of a transfer outlasts it for a while, and also this node's leadership.
             let awaits_snapshot = metrics.state == ServerState::Leader
-                && matched_index < self.followers.snapshot_sent_to(replica_id);
-            report.add_replica(ReplicaStatus {
-                node,
-                votes: voters.contains(&replica_id),
-                has_lost_data: self.links.is_gone(target, node),
-                matched_index,
-                awaits_snapshot,
-            });
+                && member.matched_index < self.followers.snapshot_sent_to(member.replica_id);
+            report.add_replica(member, awaits_snapshot);
         }
         report
     }
