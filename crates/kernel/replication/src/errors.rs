@@ -62,3 +62,8 @@ pub(crate) fn no_quorum(shard_id: u32) -> Failure {
     )
     .retry_after(Duration::from_millis(200))
 }
+
+/// Returns the text of an error, for use with `map_err`.
+pub(crate) fn text(error: impl fmt::Display) -> String {
+    error.to_string()
+}

@@ -174,7 +174,7 @@ impl DiskSpace {
     /// Whether less than this part of the reserve is free.
     fn is_below(&self, level: Level) -> bool {
         let divisor = level as u64;
-        self.free.load(Ordering::Relaxed) < self.reserved.load(Ordering::Relaxed) / divisor
+        self.free() < self.reserved() / divisor
     }
 
     /// Stores what another node's ping reports about its disk.
@@ -236,7 +236,7 @@ impl DiskSpace {
     /// (`replaced_bytes`), a quarter of the reserve is enough, since replacing the state will free
     /// more space than the snapshot needs.
     pub(crate) fn promise(&self, bytes: u64, replaced_bytes: u64) -> Option<PromisedSpace<'_>> {
-        let reserved = self.reserved.load(Ordering::Relaxed);
+        let reserved = self.reserved();
         let free_min = if bytes < replaced_bytes {
             reserved / 4
         } else {
@@ -245,7 +245,7 @@ impl DiskSpace {
 
         let add_if_it_fits = |promised: u64| {
             let total = promised.checked_add(bytes)?;
-            let free_afterwards = self.free.load(Ordering::Relaxed).checked_sub(total)?;
+            let free_afterwards = self.free().checked_sub(total)?;
             (free_afterwards >= free_min).then_some(total)
         };
         self.promised
@@ -290,7 +290,7 @@ pub(crate) struct PromisedSpace<'a> {
 impl PromisedSpace<'_> {
     /// Whether something else has used so much space that the transfer must stop.
     pub(crate) fn is_lost(&self) -> bool {
-        self.space.free.load(Ordering::Relaxed) < self.free_min / 2
+        self.space.free() < self.free_min / 2
     }
 }
 

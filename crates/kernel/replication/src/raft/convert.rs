@@ -128,10 +128,7 @@ pub(crate) fn stored_membership_to_pb(stored: &StoredMembership) -> pb::StoredMe
 pub(crate) fn stored_membership_from_pb(
     stored: pb::StoredMembership,
 ) -> Result<StoredMembership, Malformed> {
-    let membership = match stored.membership {
-        Some(membership) => membership_from_pb(membership)?,
-        None => Membership::default(),
-    };
+    let membership = membership_from_pb(stored.membership.unwrap_or_default())?;
     let log_id = stored.log_id.as_ref().map(log_id_from_pb);
     Ok(StoredMembership::new(log_id, membership))
 }

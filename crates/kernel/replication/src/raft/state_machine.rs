@@ -33,7 +33,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_kv::ShardHead;
+use cirrus_kv::{ShardHead, effect};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_storage::{ApplyBatch, ShardState, StorageError};
@@ -452,11 +452,8 @@ pub(crate) fn check_startable(state: &ShardState) -> Result<(), StorageError> {
 /// Returns the effect that stores the fence.
 #[inline]
 fn fence_effect(fence: &pb::StoredFence) -> pb::Effect {
-    pb::Effect {
-        table: pb::Table::Meta.into(),
-        key: Bytes::from_static(FENCE_KEY),
-        change: Some(pb::effect::Change::Put(fence.encode_to_vec().into())),
-    }
+    let key = Bytes::from_static(FENCE_KEY);
+    effect::put(pb::Table::Meta, key, fence.encode_to_vec().into())
 }
 
 /// Returns the position after the state's last applied entry.

@@ -52,12 +52,12 @@ impl Replication {
         check_files(files, &received).await?;
 
         // The transfer may have taken long, so look for the replica again.
-        let Ok(shard) = find_recipient(self, received.target) else {
+        let Ok(shard) = find_recipient(self, received.header.target) else {
             return Err(Status::unavailable("the replica stopped"));
         };
-        check_sender(&shard, received.vote, certified_id)?;
+        check_sender(&shard, received.header.vote, certified_id)?;
 
-        let vote = match received.purpose {
+        let vote = match received.header.purpose {
             Purpose::CatchUp => Some(vote_to_pb(&install(&shard, received).await?)),
             Purpose::Rebuild => {
                 let vote = shard.log().vote();
@@ -147,7 +147,7 @@ async fn check_files(files: &ReplicaFiles, received: &Received) -> Result<(), St
         .map_err(|error| Status::internal(error.to_string()))?
         .map_err(|error| Status::invalid_argument(format!("the snapshot is invalid: {error}")))?;
 
-    let stated_end = received.meta.last_log_id;
+    let stated_end = received.header.meta.last_log_id;
     let actual_end = checkpoint.applied.log_id;
     if actual_end != stated_end.as_ref().map(log_id_to_pb) {
         return Err(Status::invalid_argument(format!(
@@ -160,13 +160,13 @@ async fn check_files(files: &ReplicaFiles, received: &Received) -> Result<(), St
 
 /// Brings a replica up to the snapshot's last entry. Returns the replica's vote.
 async fn install(shard: &Shard, received: Received) -> Result<Vote, Status> {
-    let Received {
+    let Received { header, directory } = received;
+    let Header {
         vote,
         meta,
         last_split,
-        directory,
         ..
-    } = received;
+    } = header;
     let group = shard.group();
 
     // Like any message from a leader, a snapshot renews the lease. Applying a split can take long,

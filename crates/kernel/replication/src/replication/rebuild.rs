@@ -178,7 +178,7 @@ impl Replication {
         received: Received,
     ) -> Result<(), Status> {
         let shard_id = shard.id();
-        let Some(last) = received.meta.last_log_id else {
+        let Some(last) = received.header.meta.last_log_id else {
             return Err(Status::invalid_argument("the snapshot is empty"));
         };
         check_log_continues(&shard, last).await?;

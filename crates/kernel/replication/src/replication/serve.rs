@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::errors::Malformed;
+use crate::errors::{Malformed, text};
 use crate::health::contacts::Direction;
 use crate::raft::append_window::{APPENDS_IN_FLIGHT, entry_bytes};
 use crate::raft::convert::{
@@ -610,8 +610,4 @@ async fn transfer_leader(
     Ok(Body::TransferLeaderResponse(pb::TransferLeaderResponse {
         refused,
     }))
-}
-
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }

@@ -111,13 +111,9 @@ impl Shard {
         envelope.acquires = Some(lock.request.clone());
         self.enqueue(envelope)?;
 
-        let ticket = submitted.ticket.clone();
-        match submitted.outcome().await {
-            Ok(executed) => Ok(LockOutcome::Granted(lock, Box::new(executed))),
-            Err(failure) if failure.reason == Reason::DeadlineExceeded && ticket.is_blocked() => {
-                Ok(LockOutcome::Busy)
-            }
-            Err(failure) => Err(self.name_leader(failure)),
+        match self.outcome_unless_busy(submitted).await? {
+            Some(executed) => Ok(LockOutcome::Granted(lock, Box::new(executed))),
+            None => Ok(LockOutcome::Busy),
         }
     }
 
@@ -151,6 +147,12 @@ impl Shard {
         envelope.runs.seed = Some(seed);
         self.enqueue(envelope)?;
 
+        self.outcome_unless_busy(submitted).await
+    }
+
+    /// Waits for a command's outcome. Returns `None` if it has waited for a lock until its
+    /// deadline.
+    async fn outcome_unless_busy(&self, submitted: Submitted) -> Result<Option<Executed>, Failure> {
         let ticket = submitted.ticket.clone();
         match submitted.outcome().await {
             Ok(executed) => Ok(Some(executed)),

@@ -13,10 +13,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
+use crate::errors::text;
 use crate::node::Node;
 use crate::raft::types::{AppendRequest, TypeConfig, Vote};
 use crate::snapshot::source::SnapshotSource;
-use crate::snapshot::transfer::{self, Delivery, NO_ROOM, Purpose, text};
+use crate::snapshot::transfer::{self, Delivery, NO_ROOM, Purpose};
 use crate::transport::link::{Call, Target};
 use crate::transport::links::Links;
 

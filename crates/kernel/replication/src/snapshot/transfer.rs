@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
+use crate::errors::text;
 use crate::health::disk_space::PromisedSpace;
 use crate::node::Node;
 use crate::raft::convert::{
@@ -316,11 +317,7 @@ fn list_files(directory: &SnapshotDirectory) -> io::Result<Vec<(String, u64)>> {
 
 /// A snapshot that has been received completely and is durable on disk.
 pub(crate) struct Received {
-    pub(crate) target: Target,
-    pub(crate) vote: Vote,
-    pub(crate) meta: SnapshotMeta,
-    pub(crate) purpose: Purpose,
-    pub(crate) last_split: Option<LogId>,
+    pub(crate) header: Header,
     pub(crate) directory: SnapshotDirectory,
 }
 
@@ -364,14 +361,7 @@ pub(crate) async fn receive_files(
         is_complete = arriving.accept(part).await?;
     }
 
-    Ok(Received {
-        target: header.target,
-        vote: header.vote,
-        meta: header.meta,
-        purpose: header.purpose,
-        last_split: header.last_split,
-        directory,
-    })
+    Ok(Received { header, directory })
 }
 
 /// The checked first part of a transfer.
@@ -390,10 +380,8 @@ impl Header {
         let term = vote.leader_id().term;
 
         let meta = header.meta.ok_or("the snapshot's header lacks its meta")?;
-        let last_membership = match meta.membership {
-            Some(stored) => stored_membership_from_pb(stored).map_err(text)?,
-            None => Default::default(),
-        };
+        let last_membership =
+            stored_membership_from_pb(meta.membership.unwrap_or_default()).map_err(text)?;
         let last_log_id = checked_log_id(&meta.last_log_id, term, "SnapshotMeta").map_err(text)?;
         let last_split =
             checked_log_id(&header.last_split, term, "SnapshotHeader").map_err(text)?;
@@ -557,8 +545,4 @@ async fn blocking<T: Send + 'static>(
         .await
         .map_err(text)?
         .map_err(text)
-}
-
-pub(super) fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }
