@@ -395,7 +395,7 @@ pub(crate) async fn until_durable(
 }
 
 /// Waits for storage work that runs on a blocking thread. A panic there becomes an error, too.
-pub(super) async fn join_blocking<T: 'static>(
+pub(crate) async fn join_blocking<T: 'static>(
     work: threads::BlockingTask<Result<T, StorageError>>,
 ) -> io::Result<T> {
     let result = work.await.map_err(io::Error::other)?;

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cirrus_platform::threads;
@@ -164,9 +164,9 @@ pub(crate) async fn hash_paused(
     pause: Option<Pause>,
     bytes_per_second: u64,
 ) -> Result<StateHash, Failure> {
-    let cancel_on_drop = CancelOnDrop::default();
-    let given_up = cancel_on_drop.given_up.clone();
-    let hashing = threads::spawn_blocking(move || hash(&state, pause, bytes_per_second, &given_up));
+    // Nothing is sent. The channel closes when this future is dropped.
+    let (caller, _waiting) = oneshot::channel();
+    let hashing = threads::spawn_blocking(move || hash(&state, pause, bytes_per_second, &caller));
 
     // The outer `Result` says whether the blocking task finished, and the inner one whether the
     // state was readable.
@@ -178,25 +178,13 @@ pub(crate) async fn hash_paused(
     }
 }
 
-/// Sets a flag when it is dropped. If the caller gives up, this ends the hashing.
-#[derive(Default)]
-struct CancelOnDrop {
-    given_up: Arc<AtomicBool>,
-}
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.given_up.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Takes a snapshot, ends the pause, and hashes the snapshot at a limited rate. Returns `None` if
 /// the caller has given up.
 fn hash(
     state: &ShardState,
     pause: Option<Pause>,
     bytes_per_second: u64,
-    given_up: &AtomicBool,
+    caller: &oneshot::Sender<()>,
 ) -> Result<Option<StateHash>, StorageError> {
     let pinned = state.pin();
     let snapshot = pinned.snapshot();
@@ -207,9 +195,9 @@ fn hash(
         // Sleep for as long as the hashing is ahead of its rate.
         let seconds_at_rate = bytes_hashed as f64 / bytes_per_second.max(1) as f64;
         let ahead_by = Duration::from_secs_f64(seconds_at_rate).saturating_sub(started.elapsed());
-        sleep_unless_given_up(ahead_by, given_up);
+        sleep_unless_given_up(ahead_by, caller);
 
-        if given_up.load(Ordering::Relaxed) {
+        if caller.is_closed() {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
@@ -217,9 +205,9 @@ fn hash(
     })
 }
 
-fn sleep_unless_given_up(duration: Duration, given_up: &AtomicBool) {
+fn sleep_unless_given_up(duration: Duration, caller: &oneshot::Sender<()>) {
     let mut remaining = duration;
-    while !remaining.is_zero() && !given_up.load(Ordering::Relaxed) {
+    while !remaining.is_zero() && !caller.is_closed() {
         let part = remaining.min(SLEEP_MAX);
         threads::sleep(part);
         remaining -= part;

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use cirrus_platform::retry::Cooldown;
 use cirrus_platform::tasks::throttle;
-use cirrus_platform::threads;
 use cirrus_storage::{DropProgress, ShardState, StorageError};
 use tokio::time::Instant;
 
 use crate::raft::splits::leftovers_in;
 use crate::replication::groups::Groups;
+use crate::replication::replica_files::on_state;
 use crate::shard::Shard;
 use crate::transport::peers::Peers;
 
@@ -100,9 +100,7 @@ async fn take_step(
     state: Weak<ShardState>,
     peers: Arc<Peers>,
 ) -> Result<DropProgress, StorageError> {
-    let stepping = threads::spawn_blocking(move || {
-        let state = state.upgrade().ok_or(StorageError::Closed)?;
-
+    on_state(&state, move |state| {
         // The last step may have ended after the last regular look.
         let space = peers.space();
         space.look();
@@ -115,8 +113,6 @@ async fn take_step(
             Some(leftovers) => pinned.drop_leftovers(leftovers, space.room_for_compaction()),
             None => Ok(DropProgress::Blocked),
         }
-    });
-    stepping
-        .await
-        .map_err(|error| StorageError::Failed(error.to_string()))?
+    })
+    .await
 }

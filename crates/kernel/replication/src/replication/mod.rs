@@ -50,6 +50,7 @@ use crate::health::disk_space::{self, DiskSpace, ReadDiskUsage};
 use crate::health::speed::{NodeSpeed, watch_speed};
 use crate::node::{Incarnation, Node};
 use crate::raft::completions::Completions;
+use crate::raft::log::join_blocking;
 use crate::replication::backlog::watch_backlog;
 use crate::replication::damage::watch_damage;
 use crate::replication::failover::replace_ended_leaders;
@@ -421,14 +422,9 @@ impl Replication {
 
         let flushed = shards.into_iter().map(|(shard_id, shard)| async move {
             let state = shard.state().clone();
-            match threads::spawn_blocking(move || state.flush()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    tracing::warn!(shard = shard_id, %error, "flush failed; no data is lost")
-                }
-                Err(error) => {
-                    tracing::warn!(shard = shard_id, %error, "flush failed; no data is lost")
-                }
+            let flushing = threads::spawn_blocking(move || state.flush());
+            if let Err(error) = join_blocking(flushing).await {
+                tracing::warn!(shard = shard_id, %error, "flush failed; no data is lost");
             }
         });
         // Flush all states at the same time, since each flush mostly waits for the disk.

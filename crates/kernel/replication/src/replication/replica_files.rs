@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_platform::{Disk, threads};
 use cirrus_proto::Failure;
-use cirrus_storage::{ShardState, SharedResources, remove_directory};
+use cirrus_storage::{ShardState, SharedResources, StorageError, remove_directory};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::raft::log::join_blocking;
 
 /// How long reads may continue on a replica that is being replaced.
 const RETIRED_WITHIN: Duration = Duration::from_secs(10);
@@ -113,10 +115,8 @@ impl ReplicaFiles {
         let disk = self.disk.clone();
         let directory = self.state_of(shard_id);
         self.undeleted.lock().insert(shard_id);
-        let removed = threads::spawn_blocking(move || remove_directory(&*disk, &directory)).await;
-        removed
-            .map_err(Failure::internal)?
-            .map_err(Failure::internal)?;
+        let removing = threads::spawn_blocking(move || remove_directory(&*disk, &directory));
+        join_blocking(removing).await.map_err(Failure::internal)?;
         self.undeleted.lock().remove(&shard_id);
         Ok(())
     }
@@ -125,4 +125,19 @@ impl ReplicaFiles {
     pub(super) fn is_undeleted(&self, shard_id: u32) -> bool {
         self.undeleted.lock().contains(&shard_id)
     }
+}
+
+/// Works with a state on a thread for blocking work. Fails with `Closed` if the state is gone.
+pub(super) async fn on_state<T: Send + 'static>(
+    state: &Weak<ShardState>,
+    work: impl FnOnce(&ShardState) -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, StorageError> {
+    let state = state.clone();
+    let working = threads::spawn_blocking(move || {
+        let state = state.upgrade().ok_or(StorageError::Closed)?;
+        work(&state)
+    });
+    working
+        .await
+        .map_err(|error| StorageError::Failed(error.to_string()))?
 }

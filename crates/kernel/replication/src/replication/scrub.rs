@@ -7,13 +7,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_platform::retry::Cooldown;
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::ScrubProgress;
 use cirrus_storage::{ScrubConfig, ShardState, StorageError};
 use tokio::time::Instant;
 
 use crate::health::clock::NodeClock;
 use crate::replication::groups::Groups;
+use crate::replication::replica_files::on_state;
 use crate::snapshot::source::{SnapshotDirectory, fresh_path};
 
 /// How long the scrub leaves the disk to a node that has just started, unless its interval is
@@ -144,21 +144,6 @@ fn wait_if_due(progress: &ScrubProgress, interval: Duration, now_ms: u64) -> Opt
     // A time in the future comes from a wrong clock, and must not put the scrub off until then.
     let wait = Duration::from_millis(now_ms.abs_diff(progress.finished_at_ms));
     (wait >= interval).then_some(wait)
-}
-
-/// Works with a state on a thread for blocking work. Fails with `Closed` if the state is gone.
-async fn on_state<T: Send + 'static>(
-    state: &Weak<ShardState>,
-    work: impl FnOnce(&ShardState) -> Result<T, StorageError> + Send + 'static,
-) -> Result<T, StorageError> {
-    let state = state.clone();
-    let working = threads::spawn_blocking(move || {
-        let state = state.upgrade().ok_or(StorageError::Closed)?;
-        work(&state)
-    });
-    working
-        .await
-        .map_err(|error| StorageError::Failed(error.to_string()))?
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use cirrus_storage::{ShardLog, ShardState, StorageError};
 use futures::FutureExt as _;
 
 use super::Replication;
-use crate::raft::log::until_durable;
+use crate::raft::log::{join_blocking, until_durable};
 use crate::raft::splits::{BeginChild, Child};
 use crate::shard::Shard;
 
@@ -88,11 +88,8 @@ impl Replication {
         );
         let directory = self.files.state_of(shard_id);
         let term = batch.applied.term;
-        let forked =
-            threads::spawn_blocking(move || parent.fork(&directory, replica_id, &batch)).await;
-        let state = forked
-            .map_err(Failure::internal)?
-            .map_err(Failure::internal)?;
+        let forking = threads::spawn_blocking(move || parent.fork(&directory, replica_id, &batch));
+        let state = join_blocking(forking).await.map_err(Failure::internal)?;
 
         tracing::info!(new_shard = shard_id, "split: records the replica");
         let log = self.context.log.shard(shard_id);

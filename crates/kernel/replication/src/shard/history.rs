@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 
 use super::Shard;
 use super::window::IN_FLIGHT_MAX;
+use crate::raft::log::join_blocking;
 use crate::raft::positions::{AppliedBatch, Positions};
 use crate::raft::state_machine::admits;
 
@@ -60,8 +61,7 @@ impl Shard {
         };
 
         let reading = threads::spawn_blocking(move || log.entry_id(purged.index + 1));
-        let read_result = reading.await.map_err(Failure::internal)?;
-        let first_entry = read_result.map_err(Failure::internal)?;
+        let first_entry = join_blocking(reading).await.map_err(Failure::internal)?;
 
         // If the first entry begins a term, it can be read without a fence, since that of an
         // earlier term says nothing about a later one. This is how the log of a shard that was

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::errors::Malformed;
 use crate::raft::convert::{log_id_from_pb, stored_membership_from_pb};
-use crate::raft::log::into_io;
+use crate::raft::log::{into_io, join_blocking};
 use crate::raft::splits::last_split;
 use crate::raft::types::{SnapshotMeta, TypeConfig};
 
@@ -171,10 +171,8 @@ impl SnapshotSource {
 
         let directory = SnapshotDirectory::for_checkpoint_of(&state, fresh_path(&folder, "sent"));
         let created = directory.clone();
-        let checkpoint = threads::spawn_blocking(move || state.checkpoint(created.path()))
-            .await
-            .map_err(std::io::Error::other)?
-            .map_err(into_io)?;
+        let creating = threads::spawn_blocking(move || state.checkpoint(created.path()));
+        let checkpoint = join_blocking(creating).await?;
 
         // Read the position from the files, so that it always matches them.
         Ok((meta_of(checkpoint.applied)?, directory))
