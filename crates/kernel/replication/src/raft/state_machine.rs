@@ -332,6 +332,7 @@ impl StateMachine {
 }
 
 /// Entries that are collected for one write to the state.
+#[derive(Default)]
 struct Staged {
     batch: ApplyBatch,
     responses: Vec<PendingResponse>,
@@ -355,21 +356,9 @@ struct PendingResponse {
 
 impl Staged {
     fn new(positions: &Positions) -> Self {
-        let published = positions.has_subscriber().then(Vec::new);
-        let batch = ApplyBatch {
-            effects: Vec::new(),
-            applied: pb::LogId::default(),
-            membership: None,
-        };
         Staged {
-            batch,
-            responses: Vec::new(),
-            has_entries: false,
-            has_proposals: false,
-            own_slots: None,
-            new_shard_head: None,
-            bytes: 0,
-            published,
+            published: positions.has_subscriber().then(Vec::new),
+            ..Staged::default()
         }
     }
 

@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
+pub(crate) use self::hearing::Listener;
 use crate::health::clock::NodeClock;
 use crate::health::contacts::Contacts;
 use crate::health::damage_reports::DamageReports;
@@ -39,8 +40,6 @@ use crate::health::speed::{NodeSpeed, Speeds};
 use crate::node::{Incarnation, Node};
 use crate::transport::leaders::Leaders;
 use crate::transport::timeouts::SILENCE_MAX;
-
-pub(crate) use self::hearing::Listener;
 
 /// This node, and what it knows about the others.
 pub(crate) struct Peers {
@@ -75,6 +74,7 @@ pub(crate) struct Peers {
     foreigner: Mutex<Option<exclusion::Foreigner>>,
 }
 
+#[derive(Default)]
 struct Known {
     /// The other node's identity and addresses, as of the latest start that this node knows about.
     node: Node,
@@ -122,15 +122,7 @@ impl Known {
         Known {
             node,
             replaced,
-            start_id: 0,
-            last_record: 0,
-            is_stopping: false,
-            disk: DiskHealth::default(),
-            speed: None,
-            round_trip: None,
-            distance: None,
-            heard: None,
-            hint: String::new(),
+            ..Known::default()
         }
     }
 

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use cirrus_proto::internal::v1::{LogId, LogShard, Vote};
 
 /// An entry's position on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) term: u64,
     /// The number of the entry's segment; 0 while it is unknown, see [`OnDisk::restated`].
@@ -34,11 +34,7 @@ impl Position {
     fn missing(term: u64) -> Self {
         Self {
             term,
-            segment: 0,
-            offset: 0,
-            length: 0,
-            crc: 0,
-            charge: 0,
+            ..Self::default()
         }
     }
 

@@ -97,7 +97,7 @@ pub struct Applied {
 }
 
 /// Effects that are applied together.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ApplyBatch {
     /// The effects, in order. If several change the same key, the last one counts.
     pub effects: Vec<Effect>,
