@@ -52,9 +52,7 @@ impl ResourceLimits {
             groups.limits(VERSION_2, "memory.high"),
             groups.limits("memory", "memory.limit_in_bytes"),
             Vec::from_iter(
-                read(Path::new("/proc/meminfo"))
-                    .as_deref()
-                    .and_then(total_bytes),
+                read(Path::new("/proc/meminfo")).and_then(|text| bytes_in_line(&text, "MemTotal:")),
             ),
         ];
         let lowest_memory_limit = memory_limits.into_iter().flatten().min();
@@ -76,19 +74,13 @@ pub fn resident_bytes() -> Option<u64> {
     }
 
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let figure = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
-    let kibibytes: u64 = figure.trim().parse().ok()?;
-    Some(kibibytes << 10)
+    bytes_in_line(&status, "VmRSS:")
 }
 
-/// Finds the machine's memory in the text of `/proc/meminfo`, whose "kB" are KiB.
-fn total_bytes(meminfo: &str) -> Option<u64> {
-    let total = meminfo
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kib: u64 = total.strip_suffix("kB")?.trim().parse().ok()?;
+/// Finds the line with this label in a file of `/proc`, and returns its size, whose "kB" are KiB.
+fn bytes_in_line(text: &str, label: &str) -> Option<u64> {
+    let size = text.lines().find_map(|line| line.strip_prefix(label))?;
+    let kib: u64 = size.strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1024)
 }
 
