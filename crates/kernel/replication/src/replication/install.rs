@@ -43,7 +43,8 @@ impl Replication {
             .await
             .map_err(Status::invalid_argument)?;
 
-        // The promise lasts until the snapshot is installed, since the disk has both states until then.
+        // The promise lasts until the snapshot is installed, since the disk has both states until
+        // then.
         let promised = admit(self, &header, certified_id).await?;
         let folder = files.snapshots_of(header.target.shard_id);
         let received = receive_files(incoming, header, files.disk(), &folder, &promised)
@@ -83,14 +84,14 @@ async fn admit<'a>(
         return Err(Status::invalid_argument("the replica needs no rebuild"));
     }
 
-    let space = replication.context.links.peers().space();
+    let space = replication.peers().space();
     let state_bytes = shard.state().statistics().disk_bytes;
     if let Some(promised) = space.promise(header.total_bytes, state_bytes) {
         return Ok(promised);
     }
 
     // The last look may be from before an earlier state was deleted.
-    let peers = replication.context.links.peers().clone();
+    let peers = replication.peers().clone();
     threads::spawn_blocking(move || peers.space().look())
         .await
         .map_err(stopped)?;

@@ -247,26 +247,22 @@ impl Replication {
 
     /// Returns this node's identity, as others know it.
     pub fn node(&self) -> &Node {
-        self.context.links.peers().own()
+        self.peers().own()
     }
 
     /// Returns the node's clock.
     pub fn clock(&self) -> &Arc<NodeClock> {
-        self.context.links.peers().clock()
+        self.peers().clock()
     }
 
     /// Returns the free space below which this node stores no new data.
     pub fn disk_reserve_bytes(&self) -> u64 {
-        self.context.links.peers().space().reserved()
+        self.peers().space().reserved()
     }
 
     /// Returns the nodes whose disks are nearly full.
     pub fn low_on_space(&self) -> BTreeSet<u64> {
-        self.context
-            .links
-            .peers()
-            .space()
-            .low_nodes(self.config.node_id)
+        self.peers().space().low_nodes(self.config.node_id)
     }
 
     /// Returns the owner that is recorded in the log. The same owner must also be stored in the
@@ -291,18 +287,18 @@ impl Replication {
 
     /// Returns the condition of each reachable node's disk.
     pub fn disks(&self) -> BTreeMap<u64, DiskHealth> {
-        disk_reports::disks(&self.context.log, self.context.links.peers())
+        disk_reports::disks(&self.context.log, self.peers())
     }
 
     /// Returns the speed of each reachable node, or `None` for one that does not report it.
     pub fn speeds(&self) -> BTreeMap<u64, Option<NodeSpeed>> {
-        self.context.links.peers().speeds()
+        self.peers().speeds()
     }
 
     /// Returns the nodes that should lead no shard, because they are slow or stopping, or because
     /// their disks hang, have failed or are nearly full.
     pub fn unfit_to_lead(&self) -> BTreeSet<u64> {
-        disk_reports::unfit_to_lead(&self.context.log, self.context.links.peers())
+        disk_reports::unfit_to_lead(&self.context.log, self.peers())
     }
 
     /// Returns what is wrong with each replica on this node whose data is unusable. A replica stays
@@ -405,7 +401,7 @@ impl Replication {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         serve(
-            self.context.links.peers().clone(),
+            self.peers().clone(),
             self.groups.clone(),
             stream,
             certified_id,
@@ -417,7 +413,7 @@ impl Replication {
         let shards = self.shards();
         futures::future::join_all(shards.values().map(|shard| shard.stop())).await;
         self.groups.clear();
-        self.peer_records.store(self.context.links.peers()).await;
+        self.peer_records.store(self.peers()).await;
         self.context.links.close();
 
         let flushed = shards.into_iter().map(|(shard_id, shard)| async move {

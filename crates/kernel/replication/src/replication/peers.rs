@@ -23,7 +23,7 @@ impl Replication {
     /// # Errors
     /// NODE_CONFLICT if this node refuses the other.
     pub fn admit(&self, greeting: &pb::Greeting) -> Result<(), Failure> {
-        let admitted = self.context.links.peers().admit(greeting);
+        let admitted = self.peers().admit(greeting);
         admitted
             .map(drop)
             .map_err(|why| Failure::new(Reason::NodeConflict, why))
@@ -36,24 +36,24 @@ impl Replication {
 
     /// Returns this node's greeting to others.
     pub fn greeting(&self) -> pb::Greeting {
-        self.context.links.peers().greeting()
+        self.peers().greeting()
     }
 
     /// Sets the node's cluster. Before this call, the node has no links.
     pub fn set_cluster(&self, cluster_id: &str) {
-        self.context.links.peers().set_cluster(cluster_id);
+        self.peers().set_cluster(cluster_id);
     }
 
     /// Stores a node's entry from the catalog, and the node's earlier incarnations, whose data was
     /// lost.
     pub fn learn_node(&self, node: Node, replaced: Vec<Incarnation>) {
-        self.context.links.peers().learn(node, replaced);
+        self.peers().learn(node, replaced);
     }
 
     /// Refuses a node from now on, because it was removed from the cluster. If it is this node, all
     /// groups stop.
     pub fn exclude_node(&self, node_id: u64) {
-        self.context.links.peers().remove(node_id);
+        self.peers().remove(node_id);
     }
 
     /// Checks that a node was not removed, and that its program supports the cluster's feature
@@ -62,23 +62,19 @@ impl Replication {
     /// # Errors
     /// NODE_CONFLICT.
     pub fn check_may_take_part(&self, node: &Node, greeting: &pb::Greeting) -> Result<(), Failure> {
-        let checked = self
-            .context
-            .links
-            .peers()
-            .check_may_take_part(node, greeting);
+        let checked = self.peers().check_may_take_part(node, greeting);
         checked.map_err(|why| Failure::new(Reason::NodeConflict, why))
     }
 
     /// Returns the feature level at which this node works.
     pub fn feature_level(&self) -> ClusterLevel {
-        self.context.links.peers().feature_level()
+        self.peers().feature_level()
     }
 
     /// Switches on the behaviour of a feature level. The data directory must already record that
     /// level.
     pub fn raise_feature_level(&self, level: u32) {
-        self.context.links.peers().raise_feature_level(level);
+        self.peers().raise_feature_level(level);
     }
 
     /// Limits the rate at which this node copies data to other nodes' new replicas.
@@ -88,17 +84,17 @@ impl Replication {
 
     /// Returns the highest term in which another node claims to lead the shard, and that node.
     pub fn reported_leader(&self, shard_id: u32) -> Option<(u64, Node)> {
-        self.context.links.peers().leaders().of(shard_id)
+        self.peers().leaders().of(shard_id)
     }
 
     /// Whether the shard seems to have no leader on another node: none has reported leading it for
     /// longer than an election takes. Always false on a new node, which may have waited long for
     /// its cluster, and has had no time to get such reports.
     pub fn is_long_unclaimed(&self, shard_id: u32) -> bool {
-        let leaders = self.context.links.peers().leaders();
+        let leaders = self.peers().leaders();
         // Without any claim, count from the start of this node.
         let unclaimed_since = leaders.last_claimed(shard_id).unwrap_or(self.opened);
-        let pace = ElectionPace::of_cluster(&self.context.log, self.context.links.peers());
+        let pace = ElectionPace::of_cluster(&self.context.log, self.peers());
         let unclaimed_max = self.config.timing.silence_limits().leaderless_max(pace);
         let is_new_node = self.feature_level() == ClusterLevel::Unknown;
         !is_new_node && unclaimed_since.elapsed() > unclaimed_max
@@ -106,28 +102,28 @@ impl Replication {
 
     /// Returns how long the last ping to a running node took.
     pub fn round_trip(&self, node_id: u64) -> Option<Duration> {
-        self.context.links.peers().round_trip(node_id)
+        self.peers().round_trip(node_id)
     }
 
     /// Returns a node's address at the latest start that this node knows about.
     pub fn latest_address(&self, node: &Node) -> String {
-        self.context.links.peers().addresses(node).swap_remove(0)
+        self.peers().addresses(node).swap_remove(0)
     }
 
     /// Returns the reasons why other nodes refuse this one, by the ids of these nodes.
     pub fn refusals(&self) -> BTreeMap<u64, String> {
-        self.context.links.peers().refusals()
+        self.peers().refusals()
     }
 
     /// Names a node of another cluster that has recently greeted this one.
     pub fn foreigner(&self) -> Option<String> {
-        self.context.links.peers().foreigner()
+        self.peers().foreigner()
     }
 
     /// Returns the reason if the node must not take part in any group: it runs on an older copy of
     /// its data, or was removed.
     pub fn outdated(&self) -> Option<String> {
-        self.context.links.peers().outdated()
+        self.peers().outdated()
     }
 
     /// Whether the link to a peer is working.
@@ -143,13 +139,13 @@ impl Replication {
     /// Gives a shard that has just been split off the time for an election, before it counts as
     /// leaderless.
     pub fn expect_leader(&self, shard_id: u32) {
-        self.context.links.peers().leaders().expect(shard_id);
+        self.peers().leaders().expect(shard_id);
     }
 
     /// Returns a new set of gRPC connections to the other nodes.
     pub fn channels(&self, windows: Windows) -> NodeChannels {
         NodeChannels::new(
-            self.context.links.peers().clone(),
+            self.peers().clone(),
             self.context.links.connector().clone(),
             windows,
         )
@@ -157,34 +153,24 @@ impl Replication {
 
     /// Returns the broken links between running nodes.
     pub fn connectivity(&self) -> Connectivity {
-        self.context
-            .links
-            .peers()
-            .contacts()
-            .connectivity(Instant::now())
+        self.peers().contacts().connectivity(Instant::now())
     }
 
     /// Returns the other nodes that any node has heard in the last seconds.
     pub fn running_nodes(&self) -> BTreeSet<u64> {
-        self.context
-            .links
-            .peers()
-            .contacts()
-            .running(Instant::now())
+        self.peers().contacts().running(Instant::now())
     }
 
     /// Whether a node's link to this one works.
     pub fn is_called_by(&self, node_id: u64) -> bool {
-        self.context
-            .links
-            .peers()
+        self.peers()
             .contacts()
             .is_called_by(node_id, Instant::now())
     }
 
     /// Whether it is worth calling a node: the link to it is open, or a third node passes calls on.
     pub fn can_call(&self, node_id: u64) -> bool {
-        match self.context.links.peers().reachability_of(node_id) {
+        match self.peers().reachability_of(node_id) {
             Reachability::Through(_) => true,
             Reachability::Direct | Reachability::Unknown => self.is_connected(node_id),
             Reachability::Blocked => false,
@@ -194,7 +180,7 @@ impl Replication {
     /// Whether a node has just answered this one, or a third node that passes calls on.
     pub fn is_answering(&self, node_id: u64) -> bool {
         matches!(
-            self.context.links.peers().reachability_of(node_id),
+            self.peers().reachability_of(node_id),
             Reachability::Direct | Reachability::Through(_)
         )
     }
