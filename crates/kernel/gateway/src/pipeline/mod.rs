@@ -229,15 +229,12 @@ fn run(
     let Job {
         pending,
         runner,
-        operation,
         deadline,
     } = job;
-    // A request in a lane is sent again if this node refuses it.
-    let for_retry = runner.map(|_| operation.clone());
     let shard_id = pending.shard_id;
     let shards = Arc::clone(shards);
 
-    let running = match (operation, runner) {
+    let running = match (pending.operation.clone(), runner) {
         (Operation::Command(command), _) => {
             let submitted = submit(&shards, rpc, shard_id, command, deadline, pipeline);
             Running::Submitted(submitted, response_of_reply)
@@ -286,7 +283,6 @@ fn run(
             pending,
             runner,
             result,
-            operation: for_retry,
         }
     }
 }

@@ -100,8 +100,8 @@ pub(super) struct Pending {
     started: Instant,
     /// `None` for a read that may overtake other requests, and so enters no lane.
     access: Option<Access>,
-    /// For the log of slow requests. It shares its memory with the operation that runs.
-    operation: Operation,
+    /// Each attempt runs a clone, which shares its memory with this one.
+    pub(super) operation: Operation,
     _memory: RequestPermit,
 }
 
@@ -111,7 +111,6 @@ pub(super) struct Job {
     /// Where the request must run to keep its order. `None` for a read that may overtake other
     /// requests. Such a read may also be forwarded.
     pub(super) runner: Option<Runner>,
-    pub(super) operation: Operation,
     pub(super) deadline: Instant,
 }
 
@@ -127,8 +126,6 @@ pub(super) struct Outcome {
     pub(super) pending: Pending,
     pub(super) runner: Option<Runner>,
     pub(super) result: Result<Response, Failure>,
-    /// The operation, if it may be tried again after this node has refused it.
-    pub(super) operation: Option<Operation>,
 }
 
 /// The limits of one pipeline.
@@ -154,18 +151,18 @@ pub(super) struct OpenPipeline<I, S, R, F> {
     queued: Option<Box<Queued>>,
     running: FuturesUnordered<F>,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
-    lanes: Vec<Lane<(Pending, Operation)>>,
+    lanes: Vec<Lane<Pending>>,
     /// The requests with keys of several shards, and those that wait behind them before they enter
     /// their lanes.
-    barriers: Barriers<(Pending, Operation)>,
+    barriers: Barriers<Pending>,
     /// The map by which the requests in the lanes were routed.
     map: Option<Arc<ShardMap>>,
     /// Requests that wait until the lanes of the shards that were split are empty.
-    held: Vec<(Pending, Operation)>,
+    held: Vec<Pending>,
     /// The number of shards in a newer map that another node has, and until when paused lanes wait
     /// for that map.
     awaited_map: Option<(u32, Instant)>,
-    relays: HashMap<Recipient, Relay<(Pending, Operation)>>,
+    relays: HashMap<Recipient, Relay<Pending>>,
     /// The shards whose lanes are paused until `pause` ends.
     paused: Vec<u32>,
     pause: Option<Pin<Box<Sleep>>>,
@@ -258,12 +255,12 @@ where
             size: operation.size(),
             started: now,
             access: operation.access(),
-            operation: operation.clone(),
+            operation,
             _memory: decoded.permit,
         };
         self.in_flight += 1;
         self.in_flight_bytes += pending.size;
-        self.admit(pending, operation);
+        self.admit(pending);
     }
 
     /// Answers a request that has never been in flight.
@@ -272,7 +269,7 @@ where
         self.ready.push_back(PipelineResponse { id, response });
     }
 
-    fn lane(&mut self, shard_id: u32) -> &mut Lane<(Pending, Operation)> {
+    fn lane(&mut self, shard_id: u32) -> &mut Lane<Pending> {
         let index = shard_id as usize;
         if self.lanes.len() <= index {
             self.lanes.resize_with(index + 1, Lane::default);
@@ -285,27 +282,20 @@ where
     fn advance(&mut self, shard_id: u32) {
         while let Some(step) = self.lane(shard_id).next() {
             match step {
-                Step::Run(runner, (pending, operation)) => {
-                    self.run(Some(runner), pending, operation)
-                }
-                Step::Relay(_, (pending, operation)) if self.has_moved(&pending, &operation) => {
-                    self.hold(None, pending, operation)
-                }
-                Step::Relay(leader, (pending, operation)) => self.relay(leader, pending, operation),
-                Step::Overtaken((pending, operation)) if self.has_moved(&pending, &operation) => {
-                    self.held.push((pending, operation))
-                }
-                Step::Overtaken((pending, _)) => self.answer_overtaken(pending),
+                Step::Run(runner, pending) => self.run(Some(runner), pending),
+                Step::Relay(_, pending) if self.has_moved(&pending) => self.hold(None, pending),
+                Step::Relay(leader, pending) => self.relay(leader, pending),
+                Step::Overtaken(pending) if self.has_moved(&pending) => self.held.push(pending),
+                Step::Overtaken(pending) => self.answer_overtaken(pending),
             }
         }
     }
 
-    fn run(&mut self, runner: Option<Runner>, pending: Pending, operation: Operation) {
+    fn run(&mut self, runner: Option<Runner>, pending: Pending) {
         let deadline = pending.started + self.bounds.deadline;
         self.running.push((self.run)(Job {
             pending,
             runner,
-            operation,
             deadline,
         }));
     }
@@ -345,7 +335,6 @@ where
             pending,
             runner,
             result,
-            operation,
         } = outcome;
         let shard_id = pending.shard_id;
 
@@ -354,28 +343,26 @@ where
             return self.answer(pending, result.unwrap_or_else(response_of_failure));
         };
 
-        let response = match (result, operation) {
-            (Ok(response), _) => response,
-            (Err(failure), Some(operation))
-                if failure.has_missed_leader() && self.has_moved(&pending, &operation) =>
-            {
-                self.hold(Some(runner), pending, operation);
+        let response = match result {
+            Ok(response) => response,
+            Err(failure) if failure.has_missed_leader() && self.has_moved(&pending) => {
+                self.hold(Some(runner), pending);
                 return self.advance(shard_id);
             }
-            (Err(failure), Some(operation)) if self.may_try_again(&failure, &pending) => {
+            Err(failure) if self.may_try_again(&failure, &pending) => {
                 let leader = leader_of(&failure);
                 let leaderless = leader.is_none();
                 let number = pending.number;
                 let lane = self.lane(shard_id);
-                match lane.refused(runner, number, access, (pending, operation), leader) {
+                match lane.refused(runner, number, access, pending, leader) {
                     // A later request has overtaken it, so it must not be sent again.
-                    Err((pending, _)) => self.answer(pending, response_of_failure(failure)),
+                    Err(pending) => self.answer(pending, response_of_failure(failure)),
                     Ok(()) if leaderless => self.pause(shard_id),
                     Ok(()) => {}
                 }
                 return self.advance(shard_id);
             }
-            (Err(failure), _) => response_of_failure(failure),
+            Err(failure) => response_of_failure(failure),
         };
         self.conclude(Some(runner), pending, response);
         self.advance(shard_id);

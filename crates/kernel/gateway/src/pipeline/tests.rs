@@ -187,19 +187,15 @@ fn key_of(operation: &Operation) -> String {
 
 async fn run(world: Arc<World>, job: Job) -> Outcome {
     let Job {
-        pending,
-        runner,
-        operation,
-        ..
+        pending, runner, ..
     } = job;
-    let kept = Some(operation.clone());
+    let operation = pending.operation.clone();
     if world.leaderless.load(Ordering::Relaxed) {
         let failure = Failure::new(Reason::NoLeader, "an election is under way");
         return Outcome {
             pending,
             runner,
             result: Err(failure),
-            operation: kept,
         };
     }
     if world.led_elsewhere.load(Ordering::Relaxed) {
@@ -210,7 +206,6 @@ async fn run(world: Arc<World>, job: Job) -> Outcome {
             pending,
             runner,
             result: Err(failure),
-            operation: kept,
         };
     }
     world.ran.lock().unwrap().push((key_of(&operation), runner));
@@ -235,7 +230,6 @@ async fn run(world: Arc<World>, job: Job) -> Outcome {
         pending,
         runner,
         result: Ok(response),
-        operation: kept,
     }
 }
 

@@ -7,7 +7,7 @@ use futures::Stream;
 use super::{Job, OpenPipeline, Outcome, Pending, Routing};
 use crate::memory::requests::Decoded;
 use crate::pipeline::lane::Lane;
-use crate::pipeline::translate::{Operation, response_of_failure};
+use crate::pipeline::translate::response_of_failure;
 
 impl<I, S, R, F> OpenPipeline<I, S, R, F>
 where
@@ -17,15 +17,15 @@ where
     F: Future<Output = Outcome>,
 {
     /// Dispatches a request that has just been routed, unless it is a barrier or may be behind one.
-    pub(super) fn admit(&mut self, pending: Pending, operation: Operation) {
+    pub(super) fn admit(&mut self, pending: Pending) {
         let span = pending.span;
         let is_barrier = span.first != span.last && self.crosses_shards(span);
         let may_overtake = pending.access.is_none();
         if may_overtake || (!is_barrier && self.barriers.is_empty()) {
-            return self.dispatch(pending, operation);
+            return self.dispatch(pending);
         }
         self.barriers
-            .arrive(pending.number, operation.slots(), (pending, operation));
+            .arrive(pending.number, pending.operation.slots(), pending);
     }
 
     /// Whether the slots belong to more than one shard.
@@ -53,11 +53,11 @@ where
             !is_splitting && lanes.get(shard_id as usize).is_none_or(Lane::is_empty)
         };
 
-        for (mut pending, operation) in self.barriers.take_ready(&map, is_idle) {
-            match self.shards.route(&operation) {
+        for mut pending in self.barriers.take_ready(&map, is_idle) {
+            match self.shards.route(&pending.operation) {
                 Ok(shard_id) => {
                     pending.shard_id = shard_id;
-                    self.dispatch(pending, operation);
+                    self.dispatch(pending);
                 }
                 Err(failure) => self.answer(pending, response_of_failure(failure)),
             }

@@ -14,7 +14,7 @@ use super::{
 use crate::memory::requests::Decoded;
 use crate::pipeline::lane::Access;
 use crate::pipeline::relay::{Event, Relay, failure_of_broken};
-use crate::pipeline::translate::{Operation, response_of_failure};
+use crate::pipeline::translate::response_of_failure;
 
 impl<I, S, R, F> OpenPipeline<I, S, R, F>
 where
@@ -24,7 +24,7 @@ where
     F: Future<Output = Outcome>,
 {
     /// Sends a request to its shard's leader, unless its deadline has passed.
-    pub(super) fn relay(&mut self, leader: Recipient, pending: Pending, operation: Operation) {
+    pub(super) fn relay(&mut self, leader: Recipient, pending: Pending) {
         if pending.started.elapsed() >= self.bounds.deadline {
             let text = format!(
                 "the deadline passed while the request waited for shard {}, so the request was \
@@ -43,13 +43,13 @@ where
         let request = PipelineRequest {
             // The relay sets the id.
             id: 0,
-            request: operation.clone().into_request(),
+            request: pending.operation.clone().into_request(),
         };
         relay.send(
             pending.number,
             request,
             pending.started + self.bounds.deadline,
-            (pending, operation),
+            pending,
         );
     }
 
@@ -63,15 +63,15 @@ where
         let progress = !events.is_empty();
         for event in events {
             match event {
-                Event::Answered((pending, operation), response) => {
-                    self.settle_relayed(pending, operation, response);
+                Event::Answered(pending, response) => {
+                    self.settle_relayed(pending, response);
                 }
-                Event::Overdue((pending, _)) => self.answer_overdue(pending),
+                Event::Overdue(pending) => self.answer_overdue(pending),
                 Event::Broken(unanswered, cause) => {
-                    for (pending, operation) in unanswered {
+                    for pending in unanswered {
                         let is_read = pending.access == Some(Access::Read);
                         let failure = failure_of_broken(&cause, is_read);
-                        self.settle_relayed(pending, operation, response_of_failure(failure));
+                        self.settle_relayed(pending, response_of_failure(failure));
                     }
                 }
             }
@@ -81,7 +81,7 @@ where
 
     /// Takes the events of all relays, up to [`READY_BYTES_MAX`] of values, and drops the relays
     /// that have broken.
-    fn poll_relays(&mut self, context: &mut Context<'_>) -> Vec<Event<(Pending, Operation)>> {
+    fn poll_relays(&mut self, context: &mut Context<'_>) -> Vec<Event<Pending>> {
         let mut events = Vec::new();
         let mut bytes = 0;
         self.relays.retain(|_, relay| {
@@ -123,11 +123,11 @@ where
 
     /// Passes on another node's response. A request that it has refused is tried again instead, if
     /// a split has moved it or there is time to wait for a leader.
-    fn settle_relayed(&mut self, pending: Pending, operation: Operation, response: Response) {
+    fn settle_relayed(&mut self, pending: Pending, response: Response) {
         let shard_id = pending.shard_id;
         let number = pending.number;
-        if is_refusal(&response) && self.has_moved(&pending, &operation) {
-            self.hold(None, pending, operation);
+        if is_refusal(&response) && self.has_moved(&pending) {
+            self.hold(None, pending);
             return self.advance(shard_id);
         }
 
@@ -136,8 +136,7 @@ where
             && self.may_wait(&pending)
         {
             self.note_map_of(&response, &pending);
-            self.lane(shard_id)
-                .relay_refused(number, access, (pending, operation));
+            self.lane(shard_id).relay_refused(number, access, pending);
             return self.pause(shard_id);
         }
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{Job, OpenPipeline, Outcome, Pending, Routing, is_refusal};
 use crate::memory::requests::Decoded;
 use crate::pipeline::lane::{ANY_SLOT, Runner};
-use crate::pipeline::translate::{Operation, response_of_failure};
+use crate::pipeline::translate::response_of_failure;
 
 impl<I, S, R, F> OpenPipeline<I, S, R, F>
 where
@@ -26,20 +26,20 @@ where
     F: Future<Output = Outcome>,
 {
     /// Starts a request that has just been routed, or makes it wait for its turn.
-    pub(super) fn dispatch(&mut self, pending: Pending, operation: Operation) {
+    pub(super) fn dispatch(&mut self, pending: Pending) {
         let shard_id = pending.shard_id;
         let Some(access) = pending.access else {
             // This read may overtake other requests, so it needs no lane.
-            return self.run(None, pending, operation);
+            return self.run(None, pending);
         };
 
         // After a split, it could overtake a request for the same key in the old shard's lane.
         if self.has_newer_map() && self.differs_in(self.shards.map().as_deref(), shard_id) {
-            self.held.push((pending, operation));
+            self.held.push(pending);
             return;
         }
 
-        self.lane(shard_id).arrive(access, (pending, operation));
+        self.lane(shard_id).arrive(access, pending);
         self.advance(shard_id);
     }
 
@@ -64,15 +64,15 @@ where
     }
 
     /// Whether a request no longer belongs to the shard to which it was routed.
-    pub(super) fn has_moved(&self, pending: &Pending, operation: &Operation) -> bool {
-        self.has_newer_map() && self.shards.route(operation) != Ok(pending.shard_id)
+    pub(super) fn has_moved(&self, pending: &Pending) -> bool {
+        self.has_newer_map() && self.shards.route(&pending.operation) != Ok(pending.shard_id)
     }
 
     /// Moves a request that has had no effect from its lane to `held`, to be routed again after a
     /// split. `runner` is `None` if it was relayed.
-    pub(super) fn hold(&mut self, runner: Option<Runner>, pending: Pending, operation: Operation) {
+    pub(super) fn hold(&mut self, runner: Option<Runner>, pending: Pending) {
         self.lane(pending.shard_id).withdraw(runner);
-        self.held.push((pending, operation));
+        self.held.push(pending);
     }
 
     /// If the response refuses a request that another node has relayed, adds the size of this
@@ -156,16 +156,16 @@ where
         }
 
         self.map = newer;
-        self.held.sort_by_key(|(pending, _)| pending.number);
-        for (mut pending, operation) in std::mem::take(&mut self.held) {
-            match self.shards.route(&operation) {
+        self.held.sort_by_key(|pending| pending.number);
+        for mut pending in std::mem::take(&mut self.held) {
+            match self.shards.route(&pending.operation) {
                 Ok(_) if self.is_overtaken(&pending) => self.answer_overtaken(pending),
                 Ok(shard_id) => {
                     // The split may have separated the request's keys, so it passes the barriers
                     // again.
                     self.barriers.lift(pending.number);
                     pending.shard_id = shard_id;
-                    self.admit(pending, operation);
+                    self.admit(pending);
                 }
                 Err(failure) => self.answer(pending, response_of_failure(failure)),
             }

@@ -23,13 +23,11 @@ impl Stage {
         let (requests, receiver) = mpsc::unbounded_channel();
         let for_runs = Arc::clone(&begun);
         let run = move |Job {
-                            pending,
-                            runner,
-                            operation,
-                            ..
+                            pending, runner, ..
                         }| {
             let (end, ended) = tokio::sync::oneshot::channel::<Option<Reason>>();
-            for_runs.lock().unwrap().push((key_of(&operation), end));
+            let key = key_of(&pending.operation);
+            for_runs.lock().unwrap().push((key, end));
             Box::pin(async move {
                 let refusal = ended
                     .await
@@ -40,7 +38,6 @@ impl Stage {
                     pending,
                     runner,
                     result,
-                    operation: Some(operation),
                 }
             })
         };
