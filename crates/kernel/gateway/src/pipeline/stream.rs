@@ -39,6 +39,7 @@ use super::relay::Relay;
 use super::translate::{METRICS, Operation, response_of_failure};
 use crate::memory::requests::{Decoded, RequestPermit};
 use crate::observation::OK;
+use crate::streams::Messages;
 
 /// Maximum number of requests that are read before answers are collected again.
 const READ_AT_ONCE: usize = 256;
@@ -138,9 +139,9 @@ pub(super) struct Bounds {
     pub(super) may_relay: bool,
 }
 
-/// An open pipeline. `I` is the stream of requests. `R` starts a job, and returns its future `F`.
-pub(super) struct OpenPipeline<I, S, R, F> {
-    requests: I,
+/// An open pipeline. `R` starts a job, and returns its future `F`.
+pub(super) struct OpenPipeline<S, R, F> {
+    requests: Messages<Decoded<PipelineRequest>>,
     shards: S,
     run: R,
     bounds: Bounds,
@@ -185,15 +186,14 @@ enum Closed {
     Answered,
 }
 
-impl<I, S, R, F> OpenPipeline<I, S, R, F>
+impl<S, R, F> OpenPipeline<S, R, F>
 where
-    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,
 {
     pub(super) fn new(
-        requests: I,
+        requests: Messages<Decoded<PipelineRequest>>,
         shards: S,
         run: R,
         bounds: Bounds,
@@ -464,9 +464,8 @@ fn value_bytes(response: &Response) -> usize {
     }
 }
 
-impl<I, S, R, F> Stream for OpenPipeline<I, S, R, F>
+impl<S, R, F> Stream for OpenPipeline<S, R, F>
 where
-    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F + Unpin,
     F: Future<Output = Outcome>,

@@ -241,7 +241,7 @@ fn open(
     let (requests, receiver) = mpsc::unbounded_channel();
     let for_runs = Arc::clone(world);
     let answers = OpenPipeline::new(
-        Requests::new(receiver),
+        Box::pin(Requests::new(receiver)),
         Routes(Arc::clone(world)),
         move |job| Box::pin(run(Arc::clone(&for_runs), job)),
         bounds,

@@ -1,17 +1,13 @@
 //! Takes a pipeline's requests through its [`barriers`](crate::pipeline::barriers), to their lanes.
 
-use cirrus_proto::Failure;
-use cirrus_proto::v1::{PipelineRequest, SlotRange};
-use futures::Stream;
+use cirrus_proto::v1::SlotRange;
 
 use super::{Job, OpenPipeline, Outcome, Pending, Routing};
-use crate::memory::requests::Decoded;
 use crate::pipeline::lane::Lane;
 use crate::pipeline::translate::response_of_failure;
 
-impl<I, S, R, F> OpenPipeline<I, S, R, F>
+impl<S, R, F> OpenPipeline<S, R, F>
 where
-    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,

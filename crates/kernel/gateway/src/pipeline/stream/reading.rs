@@ -5,8 +5,8 @@ use std::task::{Context, Poll};
 use cirrus_evaluator::Turn;
 use cirrus_proto::v1::PipelineRequest;
 use cirrus_proto::{Failure, Reason};
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use futures::{Stream, StreamExt as _};
 use tokio::time::Instant;
 
 use super::{Closed, Job, OpenPipeline, Outcome, READ_AT_ONCE, Routing};
@@ -20,9 +20,8 @@ pub(super) struct Queued {
     turn: BoxFuture<'static, Turn>,
 }
 
-impl<I, S, R, F> OpenPipeline<I, S, R, F>
+impl<S, R, F> OpenPipeline<S, R, F>
 where
-    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,

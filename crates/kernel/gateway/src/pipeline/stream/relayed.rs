@@ -6,19 +6,16 @@ use cirrus_proto::v1::PipelineRequest;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Recipient;
-use futures::Stream;
 
 use super::{
     Job, OpenPipeline, Outcome, Pending, READY_BYTES_MAX, Routing, is_refusal, value_bytes,
 };
-use crate::memory::requests::Decoded;
 use crate::pipeline::lane::Access;
 use crate::pipeline::relay::{Event, Relay, failure_of_broken};
 use crate::pipeline::translate::response_of_failure;
 
-impl<I, S, R, F> OpenPipeline<I, S, R, F>
+impl<S, R, F> OpenPipeline<S, R, F>
 where
-    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,

@@ -7,20 +7,16 @@
 //! The node to which requests are relayed may learn of a split first. Its refusals therefore state
 //! the size of its map, and the lanes pause until this node has that map too.
 
-use cirrus_proto::v1::PipelineRequest;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::{Failure, Reason, SHARD_COUNT_METADATA, ShardMap};
-use futures::Stream;
 use tokio::time::Instant;
 
 use super::{Job, OpenPipeline, Outcome, Pending, Routing, is_refusal};
-use crate::memory::requests::Decoded;
 use crate::pipeline::lane::{ANY_SLOT, Runner};
 use crate::pipeline::translate::response_of_failure;
 
-impl<I, S, R, F> OpenPipeline<I, S, R, F>
+impl<S, R, F> OpenPipeline<S, R, F>
 where
-    I: Stream<Item = Result<Decoded<PipelineRequest>, Failure>> + Unpin,
     S: Routing,
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,

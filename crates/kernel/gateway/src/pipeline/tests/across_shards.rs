@@ -43,7 +43,7 @@ impl Stage {
         };
         let routes = Routes(Arc::clone(&world));
         let answers = OpenPipeline::new(
-            Requests::new(receiver),
+            Box::pin(Requests::new(receiver)),
             routes,
             run,
             BOUNDS,
