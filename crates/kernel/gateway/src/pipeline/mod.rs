@@ -308,7 +308,6 @@ fn submit(
     shards
         .router()
         .submit(shard_id, command, deadline, pipeline)
-        .unwrap_or_else(|| Err(shards.router().elsewhere(shard_id)))
 }
 
 async fn read(

@@ -170,41 +170,26 @@ impl Router {
         })
     }
 
-    /// Returns the local replica of a shard if it is the leader.
-    fn local_leader(&self, shard_id: u32) -> Option<Arc<Shard>> {
-        self.replication
-            .shard(shard_id)
-            .filter(|shard| shard.leads())
-    }
-
-    /// If this node leads the shard, queues a command there immediately, so that a pipeline's
-    /// commands keep their order. Otherwise returns `None`, and the caller must use
-    /// [`Self::command`] instead.
+    /// Checks that a command may run, and queues it on this node immediately, so that a pipeline's
+    /// commands keep their order. Does not wait for its caller's share.
     ///
     /// # Errors
-    /// Like [`Shard::submit`]; PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
+    /// NOT_LEADER or NO_LEADER unless this node leads the shard; PROCEDURE_SUSPENDED,
+    /// LIBRARY_BUDGET_EXCEEDED, and those of [`Shard::submit`].
     pub fn submit(
         &self,
         shard_id: u32,
         command: Arc<Command>,
         deadline: Instant,
         pipeline: PipelineId,
-    ) -> Option<Result<Queued, Failure>> {
-        let shard = self.local_leader(shard_id)?;
-        Some(self.admit_and_submit(&shard, command, deadline, pipeline))
-    }
-
-    /// On the leader: checks that the command may run, and queues it. Does not wait for its
-    /// caller's share.
-    fn admit_and_submit(
-        &self,
-        shard: &Arc<Shard>,
-        command: Arc<Command>,
-        deadline: Instant,
-        pipeline: PipelineId,
     ) -> Result<Queued, Failure> {
+        let shard = match self.replication.shard(shard_id) {
+            Some(shard) if shard.leads() => shard,
+            _ => return Err(self.elsewhere(shard_id)),
+        };
+
         self.cluster.check_not_restoring(Some(&command))?;
-        self.evaluators.admit(shard, &command)?;
+        self.evaluators.admit(&shard, &command)?;
 
         let shares = self.evaluators.shares();
         let claim = Claim::of_command(&command);
