@@ -9,7 +9,7 @@ use cirrus_evaluator::{Erasures, Evaluators};
 use cirrus_limiter::{Limiter, Permit};
 use cirrus_platform::threads;
 use cirrus_proto::codec::decoded_bytes;
-use cirrus_proto::internal::v1::{Caller, ExecuteRequest, execute_request};
+use cirrus_proto::internal::v1::{ExecuteRequest, execute_request};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::CallRequest;
@@ -21,9 +21,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use crate::authentication::{
-    Authenticated, AuthenticationConfig, Authenticator, Credentials, JwtKeysProblem, Peer,
-};
+use crate::authentication::{Authenticated, AuthenticationConfig, Authenticator};
 use crate::authorization::{Authorizer, Need};
 use crate::capacity::Capacity;
 use crate::context::{Deadlines, RequestContext, RequestHead};
@@ -117,7 +115,7 @@ impl Gateway {
 
         let mut gateway = Gateway {
             authorizer: Authorizer::new(&path.cluster, evaluators, records),
-            authenticator: Authenticator::new(path, records, config.authentication),
+            authenticator: Authenticator::new(records, config.authentication),
             scans: Scans::new(&shards),
             pipelines: Pipelines::new(&shards, config.forwarder, &limits, stopping.clone()),
             bodies: Bodies::new(
@@ -170,86 +168,6 @@ impl Gateway {
     #[inline]
     pub fn evaluators(&self) -> &Arc<Evaluators> {
         &self.path.evaluators
-    }
-
-    /// Returns the roles that this node gives to the subjects of all JWTs.
-    pub fn roles_of_all_jwts(&self) -> &[String] {
-        self.authenticator.roles_of_all_jwts()
-    }
-
-    /// Returns the caller for whom a token or a JWT was signed. It may have been revoked since.
-    ///
-    /// # Errors
-    /// UNAUTHENTICATED, NOT_READY.
-    pub async fn verify_token(&self, token: &str) -> Result<Caller, Failure> {
-        self.authenticator.verify_token(token).await
-    }
-
-    /// Finds out who sends a request. Call this before reading its body. `request_name` names it
-    /// in the audit log if it is refused.
-    ///
-    /// # Errors
-    /// UNAUTHENTICATED, NOT_READY; TOO_MANY_REQUESTS if too many passwords wait to be verified.
-    pub async fn authenticate(
-        &self,
-        credentials: &impl Credentials,
-        request_name: &str,
-    ) -> Result<Authenticated, Failure> {
-        self.authenticator.client(credentials, request_name).await
-    }
-
-    /// Like [`Gateway::authenticate`], for the public port. It admits only end users, and their
-    /// failures will say nothing about the cluster's internals.
-    ///
-    /// # Errors
-    /// UNAUTHENTICATED, NOT_READY.
-    pub async fn authenticate_end_user(
-        &self,
-        credentials: &impl Credentials,
-        request_name: &str,
-    ) -> Result<Authenticated, Failure> {
-        let outcome = self.authenticator.end_user(credentials, request_name).await;
-        outcome.map_err(|failure| Audience::Public.redact(failure))
-    }
-
-    /// Like [`Gateway::authenticate`], but returns `None` instead of waiting for a password to be
-    /// verified, or for an identity provider's new key.
-    ///
-    /// # Errors
-    /// UNAUTHENTICATED, NOT_READY.
-    pub fn try_authenticate(
-        &self,
-        credentials: &impl Credentials,
-        request_name: &str,
-    ) -> Result<Option<Authenticated>, Failure> {
-        self.authenticator.try_client(credentials, request_name)
-    }
-
-    /// Returns an anonymous client, for a request that is open to all. With `credentials`, the
-    /// connection must be as secure as the node demands.
-    ///
-    /// # Errors
-    /// UNAUTHENTICATED.
-    pub fn authenticate_anonymous(
-        &self,
-        credentials: Option<&impl Credentials>,
-        request_name: &str,
-    ) -> Result<Authenticated, Failure> {
-        self.authenticator
-            .authenticate_anonymous(credentials, request_name)
-    }
-
-    /// Checks that a request comes from another node.
-    ///
-    /// # Errors
-    /// UNAUTHENTICATED, PERMISSION_DENIED, WRONG_CLUSTER.
-    pub fn authenticate_peer(
-        &self,
-        credentials: &impl Credentials,
-        peer: Peer,
-        request_name: &str,
-    ) -> Result<(), Failure> {
-        self.authenticator.peer(credentials, peer, request_name)
     }
 
     /// Runs the parser of a request that has `bytes` bytes. From [`LARGE_REQUEST_BYTES`] on, the
@@ -595,14 +513,5 @@ impl Gateway {
             .map(|method| &method.metrics)
             .chain(&pipeline::METRICS)
             .collect()
-    }
-
-    /// Keeps the identity provider's keys current, until the future is dropped. Calls `report` with
-    /// the reason why they cannot be read, and with `None` once they can.
-    pub async fn follow_identity_provider(
-        self: Arc<Self>,
-        report: impl Fn(Option<JwtKeysProblem>),
-    ) {
-        self.authenticator.follow_provider(report).await;
     }
 }

@@ -14,17 +14,17 @@ use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
 use cirrus_auth::{token, unauthenticated};
-use cirrus_evaluator::{Evaluators, Rights};
+use cirrus_evaluator::Rights;
 use cirrus_limiter::Tenant;
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::{Failure, Reason, TOKEN_PREFIX};
-use cirrus_routing::{ClusterView, RequestPath};
 use cirrus_tls::{Certificate, Holder, Tls};
 
 use self::passwords::Passwords;
 use self::provider::IdentityProvider;
 pub use self::provider::JwtKeysProblem;
 use self::verified::VerifiedHeaders;
+use crate::gateway::Gateway;
 use crate::records::Records;
 use crate::redaction::Audience;
 
@@ -104,10 +104,8 @@ pub struct AuthenticationConfig {
     pub is_ready: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
-/// Verifies credentials.
+/// What the gateway needs to verify credentials.
 pub(crate) struct Authenticator {
-    cluster: Arc<ClusterView>,
-    evaluators: Arc<Evaluators>,
     config: AuthenticationConfig,
     records: Arc<Records>,
     /// Each decision still checks whether they have expired or were revoked.
@@ -127,15 +125,9 @@ fn strip_scheme<'h>(header: &'h [u8], scheme: &[u8]) -> Option<&'h [u8]> {
 }
 
 impl Authenticator {
-    pub(crate) fn new(
-        path: &RequestPath,
-        records: &Arc<Records>,
-        mut config: AuthenticationConfig,
-    ) -> Authenticator {
+    pub(crate) fn new(records: &Arc<Records>, mut config: AuthenticationConfig) -> Authenticator {
         let provider = config.identity_provider.take();
         Authenticator {
-            cluster: path.cluster.clone(),
-            evaluators: path.evaluators.clone(),
             config,
             records: records.clone(),
             verified: VerifiedHeaders::new(),
@@ -143,30 +135,42 @@ impl Authenticator {
             provider: provider.map(|(provider, source)| IdentityProvider::new(provider, source)),
         }
     }
+}
 
+impl Gateway {
     fn rights(&self) -> &Rights {
-        self.evaluators.rights()
+        self.evaluators().rights()
     }
 
     /// Returns the roles that this node gives to the subjects of all JWTs.
-    pub(crate) fn roles_of_all_jwts(&self) -> &[String] {
-        self.provider.as_ref().map_or(&[], IdentityProvider::roles)
+    pub fn roles_of_all_jwts(&self) -> &[String] {
+        self.authenticator
+            .provider
+            .as_ref()
+            .map_or(&[], IdentityProvider::roles)
     }
 
-    /// Keeps the identity provider's keys current, until the node stops.
-    pub(crate) async fn follow_provider(&self, report: impl Fn(Option<JwtKeysProblem>)) {
-        let Some(provider) = &self.provider else {
+    /// Keeps the identity provider's keys current, until the future is dropped. Calls `report` with
+    /// the reason why they cannot be read, and with `None` once they can.
+    pub async fn follow_identity_provider(
+        self: Arc<Self>,
+        report: impl Fn(Option<JwtKeysProblem>),
+    ) {
+        let Some(provider) = &self.authenticator.provider else {
             return;
         };
 
         // A JWT may have been verified with a key that the provider has now withdrawn.
-        let changed = || self.verified.forget_jwts();
+        let changed = || self.authenticator.verified.forget_jwts();
         provider.follow(changed, report).await;
     }
 
-    /// Authenticates a client without waiting. Returns `None` if a password must be verified first,
-    /// or a key of the identity provider must be fetched.
-    pub(crate) fn try_client(
+    /// Like [`Gateway::authenticate`], but returns `None` instead of waiting for a password to be
+    /// verified, or for an identity provider's new key.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, NOT_READY.
+    pub fn try_authenticate(
         &self,
         credentials: &impl Credentials,
         request_name: &str,
@@ -177,12 +181,17 @@ impl Authenticator {
         }
     }
 
-    pub(crate) async fn client(
+    /// Finds out who sends a request. Call this before reading its body. `request_name` names it
+    /// in the audit log if it is refused.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, NOT_READY; TOO_MANY_REQUESTS if too many passwords wait to be verified.
+    pub async fn authenticate(
         &self,
         credentials: &impl Credentials,
         request_name: &str,
     ) -> Result<Authenticated, Failure> {
-        if let Some(client) = self.try_client(credentials, request_name)? {
+        if let Some(client) = self.try_authenticate(credentials, request_name)? {
             return Ok(client);
         }
 
@@ -193,14 +202,32 @@ impl Authenticator {
                 self.verify_token(String::from_utf8_lossy(token).trim())
                     .await
             }
-            None => self.passwords.verify(header, &self.rights().policy()).await,
+            None => {
+                self.authenticator
+                    .passwords
+                    .verify(header, &self.rights().policy())
+                    .await
+            }
         };
         let caller = self.audit_refusal(request_name, verified)?;
         self.accept(self.remember(header, caller), request_name)
     }
 
-    /// Authenticates a client of the public port.
-    pub(crate) async fn end_user(
+    /// Like [`Gateway::authenticate`], for the public port. It admits only end users, and their
+    /// failures will say nothing about the cluster's internals.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, NOT_READY.
+    pub async fn authenticate_end_user(
+        &self,
+        credentials: &impl Credentials,
+        request_name: &str,
+    ) -> Result<Authenticated, Failure> {
+        let outcome = self.admit_end_user(credentials, request_name).await;
+        outcome.map_err(|failure| Audience::Public.redact(failure))
+    }
+
+    async fn admit_end_user(
         &self,
         credentials: &impl Credentials,
         request_name: &str,
@@ -218,7 +245,7 @@ impl Authenticator {
         if strip_scheme(header.trim_ascii(), b"bearer ").is_none() {
             return Err(refusal(&Caller::default(), advice));
         }
-        let mut client = self.client(credentials, request_name).await?;
+        let mut client = self.authenticate(credentials, request_name).await?;
 
         // Unlike `accept`, this must wait for the cluster's roles.
         let policy = self.rights().policy();
@@ -239,7 +266,12 @@ impl Authenticator {
         Ok(client)
     }
 
-    pub(crate) fn authenticate_anonymous(
+    /// Returns an anonymous client, for a request that is open to all. With `credentials`, the
+    /// connection must be as secure as the node demands.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED.
+    pub fn authenticate_anonymous(
         &self,
         credentials: Option<&impl Credentials>,
         request_name: &str,
@@ -254,7 +286,11 @@ impl Authenticator {
         })
     }
 
-    pub(crate) fn peer(
+    /// Checks that a request comes from another node.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, PERMISSION_DENIED, WRONG_CLUSTER.
+    pub fn authenticate_peer(
         &self,
         credentials: &impl Credentials,
         peer: Peer,
@@ -265,7 +301,7 @@ impl Authenticator {
 
     /// Tells TLS of a refusal, since a certificate may expire while its connection is open.
     fn note_refusal(&self, caller: &Caller) {
-        if let Some(tls) = &self.config.tls
+        if let Some(tls) = &self.authenticator.config.tls
             && caller.token_ids.is_empty()
         {
             tls.note_refusal(caller.expires_at_ms);
@@ -304,7 +340,7 @@ impl Authenticator {
     }
 
     fn check_transport(&self, credentials: &impl Credentials) -> Result<(), Failure> {
-        if self.config.needs_tls && !credentials.is_encrypted() {
+        if self.authenticator.config.needs_tls && !credentials.is_encrypted() {
             return Err(unauthenticated(
                 "this node needs TLS. For `cirrus`, set CIRRUS_CREDENTIALS to a directory with \
                  the cluster's ca.crt",
@@ -321,7 +357,7 @@ impl Authenticator {
         let Some((cluster_id, holder)) = &certificate.names else {
             return Ok(None);
         };
-        if Some(cluster_id) != self.config.cluster_id.as_ref() {
+        if Some(cluster_id) != self.authenticator.config.cluster_id.as_ref() {
             return Err(unauthenticated(format!(
                 "the client certificate belongs to another cluster, {cluster_id}; use credentials \
                  for this cluster"
@@ -335,7 +371,7 @@ impl Authenticator {
         self.check_transport(credentials)?;
         let node_id = match self.holder(credentials)? {
             Some(Holder::Node(node_id)) => *node_id,
-            _ if !self.config.needs_tls => return Ok(()),
+            _ if !self.authenticator.config.needs_tls => return Ok(()),
             _ => {
                 return Err(Failure::new(
                     Reason::PermissionDenied,
@@ -359,9 +395,9 @@ impl Authenticator {
 
         let passes = match peer {
             Peer::Candidate => true,
-            Peer::Member => self.cluster.is_member(node_id),
+            Peer::Member => self.cluster().is_member(node_id),
             Peer::MemberOrRemoved => {
-                self.cluster.was_removed(node_id) || self.cluster.is_member(node_id)
+                self.cluster().was_removed(node_id) || self.cluster().is_member(node_id)
             }
         };
         if !passes {
@@ -377,7 +413,7 @@ impl Authenticator {
     }
 
     /// Returns the caller that the authorization header names, or else the certificate or the
-    /// stated node id. Returns `None` if that takes waiting, as [`Self::try_client`] does.
+    /// stated node id. Returns `None` if that takes waiting, as [`Self::try_authenticate`] does.
     fn identify(&self, credentials: &impl Credentials) -> Result<Option<Caller>, Failure> {
         self.check_transport(credentials)?;
 
@@ -410,7 +446,7 @@ impl Authenticator {
                 self.check_node(credentials, Peer::Member)?;
                 Some(*node_id)
             }
-            _ if self.config.needs_tls => None,
+            _ if self.authenticator.config.needs_tls => None,
             // A node that does not demand TLS believes whoever says that it is a node.
             _ => credentials.stated_node_id().and_then(node_id_in),
         };
@@ -429,7 +465,7 @@ impl Authenticator {
     /// Returns the caller of a token, or of a password that was verified before. Returns `None` if
     /// a password must be verified, or a key must be fetched.
     fn identify_by_header(&self, header: &[u8]) -> Result<Option<Caller>, Failure> {
-        let remembered = self.verified.get(header);
+        let remembered = self.authenticator.verified.get(header);
 
         if strip_scheme(header, b"basic ").is_some() {
             let Some(caller) = remembered else {
@@ -458,13 +494,17 @@ impl Authenticator {
     }
 
     fn provider_lacking_key_of(&self, token: &str) -> Option<&IdentityProvider> {
-        self.provider
+        self.authenticator
+            .provider
             .as_ref()
             .filter(|provider| provider.lacks_key_of(token))
     }
 
-    /// Returns the caller of one of the cluster's tokens, or of a JWT, whose key may be new.
-    pub(crate) async fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
+    /// Returns the caller for whom a token or a JWT was signed. It may have been revoked since.
+    ///
+    /// # Errors
+    /// UNAUTHENTICATED, NOT_READY.
+    pub async fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
         if let Some(provider) = self.provider_lacking_key_of(text) {
             Box::pin(provider.refresh()).await?;
         }
@@ -472,15 +512,15 @@ impl Authenticator {
     }
 
     fn verify_with_known_keys(&self, text: &str) -> Result<Caller, Failure> {
-        match &self.provider {
+        match &self.authenticator.provider {
             Some(provider) if !text.starts_with(TOKEN_PREFIX) => {
-                provider.verify(text, self.cluster.now_ms())
+                provider.verify(text, self.cluster().now_ms())
             }
             _ => {
-                let secrets = self.records.secrets()?;
+                let secrets = self.authenticator.records.secrets()?;
                 // After a crash, the node's catalog may be empty until it has a leader. A client
                 // would not retry a refusal.
-                if secrets.token_key.is_empty() && !(self.config.is_ready)() {
+                if secrets.token_key.is_empty() && !(self.authenticator.config.is_ready)() {
                     let failure = Failure::new(
                         Reason::NotReady,
                         "this node is not ready to verify tokens yet; retry shortly",
@@ -494,7 +534,7 @@ impl Authenticator {
 
     /// Stores the caller of a verified header, and returns it.
     fn remember(&self, header: &[u8], caller: Caller) -> Caller {
-        self.verified.insert(header, &caller);
+        self.authenticator.verified.insert(header, &caller);
         caller
     }
 }
