@@ -8,15 +8,17 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use cirrus_proto::Failure;
 use cirrus_proto::latency_counts::LatencyCounts;
 use cirrus_proto::v1::MetricsSample;
+use cirrus_proto::{Failure, code_name};
 use metrics::{Counter, Histogram};
 use tokio::time::Instant;
 
 pub(crate) const OK: i32 = 0;
 const CANCELLED: i32 = 1;
 const UNKNOWN: usize = 2;
+/// The number of status codes in `google.rpc.Code`.
+const CODE_COUNT: usize = 17;
 /// UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS.
 const SERVER_ERRORS: [usize; 5] = [UNKNOWN, 4, 13, 14, 15];
 
@@ -24,7 +26,7 @@ const SERVER_ERRORS: [usize; 5] = [UNKNOWN, 4, 13, 14, 15];
 pub struct MethodMetrics {
     name: &'static str,
     seconds: OnceLock<Histogram>,
-    codes: [OnceLock<Counter>; CODE_NAMES.len()],
+    codes: [OnceLock<Counter>; CODE_COUNT],
     // The fields of the next `MetricsSample`. The handles above cannot be read.
     latency_counts: LatencyCounts,
     server_errors: AtomicU64,
@@ -38,7 +40,7 @@ impl MethodMetrics {
         MethodMetrics {
             name,
             seconds: OnceLock::new(),
-            codes: [const { OnceLock::new() }; CODE_NAMES.len()],
+            codes: [const { OnceLock::new() }; CODE_COUNT],
             latency_counts: LatencyCounts::new(),
             server_errors: AtomicU64::new(0),
             client_errors: AtomicU64::new(0),
@@ -71,12 +73,12 @@ impl MethodMetrics {
     /// Records an answer. `code` is a number of `google.rpc.Code`.
     pub fn record(&self, code: i32, took: Duration) {
         let index = match usize::try_from(code) {
-            Ok(index) if index < CODE_NAMES.len() => index,
+            Ok(index) if index < CODE_COUNT => index,
             _ => UNKNOWN,
         };
         let requests = self.codes[index].get_or_init(|| {
-            let code_name = CODE_NAMES[index];
-            metrics::counter!("cirrus_requests_total", "rpc" => self.name, "code" => code_name)
+            let name = code_name(code.into());
+            metrics::counter!("cirrus_requests_total", "rpc" => self.name, "code" => name)
         });
         requests.increment(1);
 
@@ -145,24 +147,3 @@ impl Drop for Observation<'_> {
         }
     }
 }
-
-/// The names of status codes in `google.rpc.Code`, by number.
-const CODE_NAMES: [&str; 17] = [
-    "OK",
-    "CANCELLED",
-    "UNKNOWN",
-    "INVALID_ARGUMENT",
-    "DEADLINE_EXCEEDED",
-    "NOT_FOUND",
-    "ALREADY_EXISTS",
-    "PERMISSION_DENIED",
-    "RESOURCE_EXHAUSTED",
-    "FAILED_PRECONDITION",
-    "ABORTED",
-    "OUT_OF_RANGE",
-    "UNIMPLEMENTED",
-    "INTERNAL",
-    "UNAVAILABLE",
-    "DATA_LOSS",
-    "UNAUTHENTICATED",
-];

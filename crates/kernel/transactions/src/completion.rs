@@ -15,7 +15,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, ShardMap};
 use cirrus_replication::Shard;
-use cirrus_routing::Router;
+use cirrus_routing::{MAY_FORWARD, Router};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -160,7 +160,7 @@ impl Completion {
     /// On the home shard's leader: releases all of a transaction's locks, and then deletes its
     /// commit record.
     pub(crate) async fn finish(&self, home: &Shard, mut unfinished: Unfinished) {
-        let mut retries = RETRY.start_until(Instant::now() + FINISH_TIMEOUT);
+        let mut retries = RETRY.start_for(FINISH_TIMEOUT);
         loop {
             let deadline = Instant::now() + COMMAND_TIMEOUT;
             let is_unlocked = self
@@ -282,7 +282,6 @@ pub(crate) async fn send(
     kind: Kind,
     deadline: Instant,
 ) -> Result<Option<reply::Kind>, Failure> {
-    const MAY_FORWARD: bool = true;
     let span = spans::command(shard_id, &kind);
     let routed = router
         .command(shard_id, Command::own(kind), deadline, MAY_FORWARD)

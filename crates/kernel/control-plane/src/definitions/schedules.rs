@@ -20,6 +20,7 @@ use cirrus_proto::v1::{
     Schedule, ScheduleStatus, SlotRange,
 };
 use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_routing::MAY_FORWARD;
 use tokio::time::Instant;
 
 use super::Definitions;
@@ -84,11 +85,10 @@ impl Definitions {
         };
         let command = Command::own(Kind::RunSchedule(turn));
 
-        let may_forward = true;
         let send = || {
             self.path
                 .router
-                .command(shard_id, command.clone(), deadline, may_forward)
+                .command(shard_id, command.clone(), deadline, MAY_FORWARD)
         };
         // NOT_READY means that the leader's catalog does not have the change yet.
         let routed = CATALOG_RETRY

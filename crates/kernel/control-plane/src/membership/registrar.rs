@@ -14,7 +14,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, knows_of_other_nodes};
-use cirrus_routing::{RequestPath, ask_all};
+use cirrus_routing::{MAY_FORWARD, RequestPath, ask_all};
 use tokio::time::Instant;
 
 use crate::identity;
@@ -269,10 +269,9 @@ impl Registrar {
             node: Some(node.into()),
         });
         let deadline = Instant::now() + COMMAND_TIMEOUT;
-        let may_forward = true;
         self.path
             .router
-            .command(CATALOG_SHARD, Command::own(command), deadline, may_forward)
+            .command(CATALOG_SHARD, Command::own(command), deadline, MAY_FORWARD)
             .await?;
         Ok(())
     }

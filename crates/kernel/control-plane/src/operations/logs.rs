@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cirrus_auth::{Action, Resource};
+use cirrus_auth::Action;
 use cirrus_gateway::{Authorizer, Messages, RequestContext, Stopping};
 use cirrus_limiter::Permit;
 use cirrus_proto::Failure;
@@ -50,11 +50,9 @@ async fn next(mut open: Open) -> Result<Option<(FollowLogsResponse, Open)>, Fail
         event = open.events.recv() => event,
         failure = open.stopping.wait() => return Err(failure),
     };
-    let rights = open.authorizer.rights();
-    let resource = Resource::Request(open.context.method);
-    rights.check_quietly(&rights.policy(), &open.context.caller, |check| {
-        check(Action::Upload, resource)
-    })?;
+    let context = &open.context;
+    open.authorizer
+        .check_quietly(&context.caller, Action::Upload, context.method)?;
     Ok(event.map(|event| (event, open)))
 }
 

@@ -482,7 +482,7 @@ impl Survey {
         let replicas = report
             .voters
             .iter()
-            .filter_map(|id| self.answer_of(*id)?.shards.get(report.shard_id as usize));
+            .filter_map(|id| self.report_of(*id, report.shard_id));
         let mut loads: Vec<f64> = replicas.map(|replica| replica.entries_per_second).collect();
         loads.sort_by(f64::total_cmp);
         loads.get(loads.len() / 2).copied().unwrap_or(0.0)

@@ -7,9 +7,10 @@
 //! no room would ever become free.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -20,7 +21,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The waiting answers and reads of one connection. Its requests are numbered in the order in which
 /// they arrived.
 #[derive(Default)]
-pub(crate) struct ReadQueue(Mutex<State>);
+pub(crate) struct ReadQueue {
+    state: Mutex<State>,
+}
 
 #[derive(Default)]
 struct State {
@@ -47,7 +50,7 @@ pub struct ReadPermit<'a>(&'a ReadQueue);
 
 impl Drop for ReadPermit<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         state.is_taken = false;
         state.wake_next();
     }
@@ -62,25 +65,21 @@ struct Queued<'a> {
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        let mut state = self.queue.state();
+        let mut state = self.queue.state.lock();
         state.reads.remove(&self.key);
         state.wake_next();
     }
 }
 
 impl ReadQueue {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a part of this request's answer waits for the client.
     pub(crate) fn answer_waits(&self, request: u64) {
-        *self.state().answers.entry(request).or_default() += 1;
+        *self.state.lock().answers.entry(request).or_default() += 1;
     }
 
     /// Records that a part of this request's answer was sent or dropped.
     pub(crate) fn answer_left(&self, request: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(parts) = state.answers.get_mut(&request) {
             *parts -= 1;
             if *parts == 0 {
@@ -95,7 +94,7 @@ impl ReadQueue {
         let queued = self.enter(request);
         loop {
             let is_next = {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 let is_next = state.reads.keys().next() == Some(&queued.key);
                 // A client that reads in order waits for this answer before it frees any room.
                 let is_oldest = state
@@ -121,7 +120,7 @@ impl ReadQueue {
 
     fn enter(&self, request: u64) -> Queued<'_> {
         let woken = Arc::new(Notify::new());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let key = (request, state.next_ticket);
         state.next_ticket += 1;
         state.reads.insert(key, Arc::clone(&woken));

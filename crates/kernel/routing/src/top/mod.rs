@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use self::id::{ActivityId, LocalId};
 use crate::RequestPath;
 use crate::peers::ANY_SHARD;
+use crate::router::MAY_FORWARD;
 
 const WINDOW_MS_MAX: u32 = 20_000;
 const LIMIT_DEFAULT: usize = 10;
@@ -211,8 +212,7 @@ impl Top {
         let request = KillActivityRequest {
             id: request.call_id,
         };
-        let may_forward = true;
-        let killing = self.kill_named("call_id", request, deadline, may_forward);
+        let killing = self.kill_named("call_id", request, deadline, MAY_FORWARD);
         Ok(KillCallResponse {
             killed: killing.await?.killed,
         })

@@ -4,12 +4,12 @@ use std::task::{Context, Poll};
 
 use cirrus_evaluator::Turn;
 use cirrus_proto::v1::PipelineRequest;
-use cirrus_proto::{Failure, Reason};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::{Closed, Job, OpenPipeline, Outcome, READ_AT_ONCE, Routing};
+use crate::drain;
 use crate::memory::requests::Decoded;
 
 /// A request that has arrived while its caller had no share left.
@@ -29,10 +29,7 @@ where
     /// Reads requests as long as there is room for them. Returns whether it has read any.
     pub(super) fn read(&mut self, context: &mut Context<'_>) -> bool {
         if self.closed.is_none() && self.stopping.as_mut().poll(context).is_ready() {
-            self.closed = Some(Closed::With(Failure::new(
-                Reason::ShuttingDown,
-                "the node is stopping; retry on another node",
-            )));
+            self.closed = Some(Closed::With(drain::refusal()));
         }
 
         let mut count = 0;
