@@ -91,11 +91,7 @@ impl Verifier {
         &self,
         request: HashReplicaRequest,
     ) -> Result<HashReplicaResponse, Failure> {
-        let shard = self
-            .path
-            .replication
-            .shard(request.shard_id)
-            .ok_or_else(|| self.path.router.elsewhere(request.shard_id))?;
+        let shard = self.path.router.local_replica(request.shard_id)?;
         let _only_one = self.hashing.try_acquire().map_err(|_| {
             Failure::new(
                 Reason::TooManyRequests,

@@ -9,7 +9,7 @@ use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ReplaceRecord, StoredBackups, StoredSecrets};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_routing::RequestPath;
+use cirrus_routing::{RequestPath, no_catalog};
 use cirrus_tls::Authority;
 use tokio::time::Instant;
 
@@ -63,10 +63,8 @@ impl Records {
     /// Returns where the backups are, from this node's replica of the catalog. The cluster's view
     /// may be older than the key ring that is in force.
     pub fn backups(&self) -> Result<StoredBackups, Failure> {
-        match self.path.replication.shard(CATALOG_SHARD) {
-            Some(shard) => catalog::backups(&shard.view()),
-            None => Err(self.path.router.elsewhere(CATALOG_SHARD)),
-        }
+        let shard = self.path.router.local_replica(CATALOG_SHARD)?;
+        catalog::backups(&shard.view())
     }
 
     /// Puts all changes of rights that have been acknowledged into force on this node. Returns the
@@ -94,13 +92,6 @@ impl Records {
 
     /// Waits until this node has applied the catalog up to `index`, and puts its rights into force.
     pub async fn learn_rights_at(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
-        let no_catalog = || {
-            Failure::new(
-                Reason::NotReady,
-                "this node has not received the cluster's metadata yet; retry shortly, or use \
-                 another node",
-            )
-        };
         self.path
             .replication
             .shard(CATALOG_SHARD)
@@ -119,11 +110,7 @@ impl Records {
     ) -> Result<(T, u64), Failure> {
         loop {
             self.learn_rights(deadline).await?;
-            let shard = self
-                .path
-                .replication
-                .shard(CATALOG_SHARD)
-                .ok_or_else(|| self.path.router.elsewhere(CATALOG_SHARD))?;
+            let shard = self.path.router.local_replica(CATALOG_SHARD)?;
             let (before, stored) = catalog::record::<R>(&shard.view())?;
             let mut after = before.clone();
             let outcome = change(&mut after)?;

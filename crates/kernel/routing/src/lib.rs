@@ -42,4 +42,4 @@ pub use request_path::RequestPath;
 pub use request_stream::{RequestHandler, RequestReceiver};
 pub use router::{MAY_FORWARD, Queued, Route, Routed, Router, may_read};
 pub use top::Top;
-pub use view::{ClusterInfo, ClusterSnapshot, ClusterView};
+pub use view::{ClusterInfo, ClusterSnapshot, ClusterView, no_catalog};

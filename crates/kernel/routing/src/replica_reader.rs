@@ -93,22 +93,22 @@ impl ReplicaReader {
                 answer.segment = Some(self.read_local_log(shard_id, cursor).await?);
             }
             Kind::AwaitLog(index) => {
-                let shard = self.local_replica(shard_id)?;
+                let shard = self.router.local_replica(shard_id)?;
                 answer.position = Some(self.await_entry(&shard, index, deadline).await?);
             }
             Kind::LogEnd(_) => {
-                let shard = self.local_replica(shard_id)?;
+                let shard = self.router.local_replica(shard_id)?;
                 answer.position = Some(self.own_log_end(&shard, deadline).await?);
                 answer.last_log_index = shard.survivor().last_log_id.map(|last| last.index);
             }
             Kind::LogStart(_) => {
-                let shard = self.local_replica(shard_id)?;
+                let shard = self.router.local_replica(shard_id)?;
                 self.check_follows_leader(&shard)?;
                 let first_position = shard.first_position().await?;
                 answer.position = Some(self.cluster.with_slots(first_position));
             }
             Kind::ReadState(request) => {
-                let shard = self.local_replica(shard_id)?;
+                let shard = self.router.local_replica(shard_id)?;
                 shard.read_barrier(deadline).await?;
                 let read = self.with_permit(read_page(shard.clone(), request)).await;
                 let (page, _) = read.map_err(|failure| shard.retryable_if_damaged(failure))?;
@@ -119,13 +119,6 @@ impl ReplicaReader {
         Ok(answer)
     }
 
-    /// Returns this node's replica of a shard. Fails with NOT_LEADER or NO_LEADER if it has none.
-    fn local_replica(&self, shard_id: u32) -> Result<Arc<Shard>, Failure> {
-        self.replication
-            .shard(shard_id)
-            .ok_or_else(|| self.router.elsewhere(shard_id))
-    }
-
     /// Returns the next entries after a cursor from this node's replica.
     async fn read_local_log(
         &self,
@@ -133,14 +126,14 @@ impl ReplicaReader {
         cursor: LogCursor,
     ) -> Result<LogSegment, Failure> {
         check_cursor(&cursor)?;
-        let shard = self.local_replica(shard_id)?;
+        let shard = self.router.local_replica(shard_id)?;
         let segment = self
             .with_permit(async move { shard.read_log(cursor).await })
             .await?;
 
         let has_nothing_new = segment.last_index == cursor.index;
         if has_nothing_new {
-            let shard = self.local_replica(shard_id)?;
+            let shard = self.router.local_replica(shard_id)?;
             self.check_follows_leader(&shard)?;
         }
         Ok(segment)

@@ -294,11 +294,7 @@ impl ClusterView {
     /// have a meaning together with these.
     pub fn history_id_and_recoveries(&self) -> Result<(u64, u64), Failure> {
         if !self.has_read_catalog() {
-            return Err(Failure::new(
-                Reason::NotReady,
-                "this node has not received the cluster's metadata yet; retry shortly, or use \
-                 another node",
-            ));
+            return Err(no_catalog());
         }
         let snapshot = self.snapshot.read();
         Ok((snapshot.history_id, snapshot.layout.recoveries()))
@@ -498,4 +494,12 @@ impl ClusterView {
         );
         Err(failure.retry_after(RESTORING_RETRY_DELAY))
     }
+}
+
+/// Returns the failure of a node that lacks the catalog.
+pub fn no_catalog() -> Failure {
+    Failure::new(
+        Reason::NotReady,
+        "this node has not received the cluster's metadata yet; retry shortly, or use another node",
+    )
 }

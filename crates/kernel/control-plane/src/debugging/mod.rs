@@ -12,12 +12,12 @@ use cirrus_proto::v1::{
     ClusterEvent, GetDiagnosticsRequest, GetDiagnosticsResponse, GetLogFilterRequest,
     GetLogFilterResponse, LogFilter, SetLogFilterRequest, SetLogFilterResponse,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Recipient;
 use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
-use crate::status::survey::{Surveyor, no_catalog};
+use crate::status::survey::{Surveyor, local_catalog};
 use crate::status::warnings::{findings, notes};
 
 /// Stands for the node that gets a request. With this id, a request is never passed on again.
@@ -146,11 +146,7 @@ impl Debugging {
     }
 
     fn events(&self) -> Result<Vec<ClusterEvent>, Failure> {
-        let shard = self
-            .path
-            .replication
-            .shard(CATALOG_SHARD)
-            .ok_or_else(no_catalog)?;
+        let shard = local_catalog(&self.path)?;
         let mut events = catalog::events(&shard.view())?;
         for event in &mut events {
             event.text = redaction::without_urls(&event.text);

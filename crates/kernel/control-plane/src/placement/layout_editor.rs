@@ -220,11 +220,7 @@ impl LayoutEditor {
         deadline: Instant,
         change: impl FnOnce(&mut Draft),
     ) -> Result<(), Failure> {
-        let catalog = self
-            .path
-            .replication
-            .shard(CATALOG_SHARD)
-            .ok_or_else(|| self.path.router.elsewhere(CATALOG_SHARD))?;
+        let catalog = self.path.router.local_replica(CATALOG_SHARD)?;
         catalog.read_barrier(deadline).await?;
         self.watcher.refresh().await?;
 

@@ -25,7 +25,7 @@ use cirrus_proto::v1::{
     FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse,
     NodeStatus,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
@@ -33,7 +33,7 @@ use self::layout_editor::LayoutEditor;
 pub(crate) use self::nodes::check_address;
 use crate::membership::registrar::Registrar;
 use crate::planning::default_leader;
-use crate::status::survey::{Surveyor, no_catalog};
+use crate::status::survey::{Surveyor, local_catalog};
 
 /// Serves operators' requests about nodes, moves, splits, settings and upgrades.
 pub struct Placement {
@@ -69,11 +69,7 @@ impl Placement {
         deadline: Instant,
     ) -> Result<ListEventsResponse, Failure> {
         self.surveyor.catch_up(deadline).await?;
-        let shard = self
-            .path
-            .replication
-            .shard(CATALOG_SHARD)
-            .ok_or_else(no_catalog)?;
+        let shard = local_catalog(&self.path)?;
         Ok(ListEventsResponse {
             events: catalog::events(&shard.view())?,
         })

@@ -12,8 +12,8 @@ use cirrus_proto::v1::{
     GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
-use cirrus_replication::{Node, Recipient};
-use cirrus_routing::{Answers, RequestPath, ask_all};
+use cirrus_replication::{Node, Recipient, Shard};
+use cirrus_routing::{Answers, RequestPath, ask_all, no_catalog};
 use tokio::time::{Instant, timeout};
 
 use super::LocalStatus;
@@ -98,17 +98,13 @@ impl Surveyor {
     pub async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
         self.path.cluster.check_speaks_for_cluster()?;
         let survey = self.shared_survey().await;
-        let shard = self
-            .path
-            .replication
-            .shard(CATALOG_SHARD)
-            .ok_or_else(no_catalog)?;
+        let shard = local_catalog(&self.path)?;
         if let Some(report) = survey.leader_report(CATALOG_SHARD) {
             shard.wait_applied(report.applied_index, deadline).await?;
         }
         self.watcher.refresh().await?;
         if self.path.cluster.members().is_empty() {
-            Err(no_catalog())
+            Err(catalog_is_awaited())
         } else {
             Ok(survey)
         }
@@ -641,12 +637,14 @@ fn works(node: &NodeStatus) -> bool {
     node.reachable && !node.disk_failed && !has_hung_disk(node)
 }
 
-pub(crate) fn no_catalog() -> Failure {
-    Failure::new(
-        Reason::NotReady,
-        "this node has not received the cluster's metadata yet; retry shortly, or use another node",
-    )
-    .retry_after(Duration::from_millis(100))
+/// Returns this node's replica of the catalog. Fails with NOT_READY if it has none.
+pub(crate) fn local_catalog(path: &RequestPath) -> Result<Arc<Shard>, Failure> {
+    let replica = path.replication.shard(CATALOG_SHARD);
+    replica.ok_or_else(catalog_is_awaited)
+}
+
+fn catalog_is_awaited() -> Failure {
+    no_catalog().retry_after(Duration::from_millis(100))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Finds a shard's leader, and waits for one while an election may be running.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -166,6 +167,15 @@ impl Router {
         let mut leader = self.replication.shard(shard_id)?.leader();
         leader.mark_unchanged();
         leader.changed().await.ok()
+    }
+
+    /// Returns this node's replica of a shard.
+    ///
+    /// # Errors
+    /// NOT_LEADER or NO_LEADER if it has none.
+    pub fn local_replica(&self, shard_id: u32) -> Result<Arc<Shard>, Failure> {
+        let replica = self.replication.shard(shard_id);
+        replica.ok_or_else(|| self.elsewhere(shard_id))
     }
 
     /// Returns the error for a shard that this node does not lead: NOT_LEADER with the leader's
