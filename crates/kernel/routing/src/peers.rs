@@ -322,14 +322,15 @@ impl PeerClient {
     }
 
     /// Sends this node's identity to the node at `address`, and returns that node's identity. The
-    /// other node may belong to any cluster, or to none yet.
+    /// other node may belong to any cluster, or to none yet. This fills in the request's `from`.
     pub async fn greet(
         &self,
         address: &str,
-        request: GreetRequest,
+        mut request: GreetRequest,
         timeout: Duration,
     ) -> Result<GreetResponse, Failure> {
         let node = format!("the node at {address}");
+        request.from = Some(self.replication.greeting());
         let mut request = tonic::Request::new(request);
         request.set_timeout(timeout);
 
@@ -342,18 +343,14 @@ impl PeerClient {
         answer_of(&node, response)
     }
 
-    /// Returns the feature level that the node at `address` reports for its cluster. `own_id` is
-    /// the id of this node, which need not be a member yet.
-    pub async fn feature_level_at(
-        &self,
-        address: &str,
-        own_id: u64,
-        timeout: Duration,
-    ) -> Result<u32, Failure> {
+    /// Returns the feature level that the node at `address` reports for its cluster. This node
+    /// need not be a member yet.
+    pub async fn feature_level_at(&self, address: &str, timeout: Duration) -> Result<u32, Failure> {
         let mut client = ClusterClient::new(self.channel_at(address)?);
         let node = format!("the node at {address}");
 
         // A cluster with accounts but without TLS would take this node for an anonymous client.
+        let own_id = self.replication.node().node_id;
         let mut outgoing = request(StatusRequest::default());
         outgoing.metadata_mut().insert(NODE_METADATA, own_id.into());
 
@@ -364,15 +361,12 @@ impl PeerClient {
     }
 
     /// Asks the node at `address` to admit this node to its cluster.
-    pub async fn join(
-        &self,
-        address: &str,
-        request: JoinRequest,
-        timeout: Duration,
-    ) -> Result<JoinResponse, Failure> {
+    pub async fn join(&self, address: &str, timeout: Duration) -> Result<JoinResponse, Failure> {
         let mut client = NodeClient::new(self.channel_at(address)?);
         let node = format!("the node at {address}");
-        let request = tonic::Request::new(request);
+        let request = tonic::Request::new(JoinRequest {
+            from: Some(self.replication.greeting()),
+        });
         let deadline = Instant::now() + timeout;
         call_with_deadline(&node, request, deadline, |request| client.join(request)).await
     }

@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::internal::v1::{GreetRequest, JoinRequest, JoinResponse, NodeIdentity};
+use cirrus_proto::internal::v1::{JoinResponse, NodeIdentity};
 use cirrus_proto::{Failure, Reason, counted, feature_level};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
 use super::Membership;
-use super::discovery::Discovery;
+use super::discovery::{Discovery, NO_EXPECTATION};
 use super::founding::OPENED_AT_ONCE;
 use super::registrar::{COMMAND_TIMEOUT, GREET_TIMEOUT, HOLDER_ANSWERS, TAKEN_ID};
 
@@ -92,12 +92,7 @@ impl Membership {
             return self.adopt(founding).await;
         }
 
-        let request = GreetRequest {
-            from: Some(self.path.replication.greeting()),
-            expected_nodes: config.expected_nodes,
-            founding: None,
-        };
-        let found = Discovery::ask(&self.path.peers, &config.join, request).await;
+        let found = Discovery::ask(&self.path.peers, &config.join, config.expected_nodes).await;
         if found.cluster_id(config.encrypts)?.is_none() {
             return self.found_with(&found).await;
         }
@@ -119,14 +114,13 @@ impl Membership {
     /// Checks that some member reports a supported feature level. Members of an older version would
     /// admit this node at any level, and a member that is still catching up may report an old one.
     async fn check_cluster_level(&self, found: &Discovery) -> Result<(), Failure> {
-        let own_id = self.path.cluster.node_id();
         let mut last_failure =
             waiting("waiting for a node that has the catalog (the cluster's metadata)".to_owned());
         for address in found.members() {
             match self
                 .path
                 .peers
-                .feature_level_at(address, own_id, GREET_TIMEOUT)
+                .feature_level_at(address, GREET_TIMEOUT)
                 .await
             {
                 Ok(feature_level::UNKNOWN) => {}
@@ -183,15 +177,7 @@ impl Membership {
             "no other node is known; list the cluster's nodes in --join",
         );
         for address in addresses {
-            let request = JoinRequest {
-                from: Some(self.path.replication.greeting()),
-            };
-            match self
-                .path
-                .peers
-                .join(address, request, COMMAND_TIMEOUT)
-                .await
-            {
+            match self.path.peers.join(address, COMMAND_TIMEOUT).await {
                 Ok(joined) => return Ok(joined),
                 Err(_) if last_failure.reason == Reason::NodeConflict => {}
                 Err(failure) => last_failure = failure,
@@ -223,12 +209,7 @@ impl Membership {
     /// nodes of `--join`: if the addresses of all nodes have changed, they have no other way to
     /// find each other.
     async fn register_start(&self) -> Result<(), Failure> {
-        let request = GreetRequest {
-            from: Some(self.path.replication.greeting()),
-            expected_nodes: 0,
-            founding: None,
-        };
-        let found = Discovery::ask(&self.path.peers, &self.config.join, request).await;
+        let found = Discovery::ask(&self.path.peers, &self.config.join, NO_EXPECTATION).await;
 
         let local = self.path.replication.node();
         let members = self.path.cluster.members();

@@ -9,6 +9,9 @@ use cirrus_routing::PeerClient;
 
 use super::registrar::{GREET_TIMEOUT, conflict, parse_node};
 
+/// Stands for a number of nodes in a greeting that is not about `--expect`.
+pub(super) const NO_EXPECTATION: u32 = 0;
+
 /// The answer from each address.
 pub(super) struct Discovery {
     probes: Vec<Probe>,
@@ -21,19 +24,21 @@ struct Probe {
 }
 
 impl Discovery {
+    /// `expected_nodes` is what this node says about its `--expect`.
     pub(super) async fn ask(
         peers: &PeerClient,
         addresses: &[String],
-        request: GreetRequest,
+        expected_nodes: u32,
     ) -> Discovery {
-        let asked = addresses.iter().map(|address| {
-            let request = request.clone();
-            async move {
-                let answer = peers.greet(address, request, GREET_TIMEOUT).await;
-                Probe {
-                    address: address.clone(),
-                    answer,
-                }
+        let asked = addresses.iter().map(|address| async move {
+            let request = GreetRequest {
+                expected_nodes,
+                ..GreetRequest::default()
+            };
+            let answer = peers.greet(address, request, GREET_TIMEOUT).await;
+            Probe {
+                address: address.clone(),
+                answer,
             }
         });
         let probes = futures::future::join_all(asked).await;

@@ -223,7 +223,7 @@ impl Membership {
         let mut greetings = Vec::new();
         for other in others {
             let request = GreetRequest {
-                from: Some(self.path.replication.greeting()),
+                from: None,
                 expected_nodes: self.config.expected_nodes,
                 founding: Some(founding.clone()),
             };

@@ -8,7 +8,7 @@ use cirrus_proto::v1::{InitClusterRequest, InitClusterResponse};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Node;
 
-use super::discovery::Discovery;
+use super::discovery::{Discovery, NO_EXPECTATION};
 use super::registrar::COMMAND_TIMEOUT;
 use super::{Membership, may_found};
 use crate::placement::check_address;
@@ -46,8 +46,7 @@ impl Membership {
                 addresses.push(address.clone());
             }
         }
-        let mut found =
-            Discovery::ask(&self.path.peers, &addresses, self.init_greeting(None)).await;
+        let mut found = Discovery::ask(&self.path.peers, &addresses, NO_EXPECTATION).await;
         if let Some(cluster_id) = found.cluster_id(self.config.encrypts)? {
             return Ok(existing_cluster(cluster_id));
         }
@@ -69,14 +68,6 @@ impl Membership {
             cluster_id,
             created: true,
         })
-    }
-
-    fn init_greeting(&self, founding: Option<Founding>) -> GreetRequest {
-        GreetRequest {
-            from: Some(self.path.replication.greeting()),
-            expected_nodes: 0,
-            founding,
-        }
     }
 
     /// Returns the founders with this node, in the order of their ids. Fails unless all have
@@ -119,7 +110,10 @@ impl Membership {
         if founder.node_id == self.path.replication.node().node_id {
             return self.adopt(founding).await;
         }
-        let request = self.init_greeting(Some(founding));
+        let request = GreetRequest {
+            founding: Some(founding),
+            ..GreetRequest::default()
+        };
         self.path
             .peers
             .greet(&founder.address, request, COMMAND_TIMEOUT)

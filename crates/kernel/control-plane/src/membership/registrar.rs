@@ -238,11 +238,7 @@ impl Registrar {
     }
 
     async fn ask_who(&self, address: &str) -> Result<GreetResponse, Failure> {
-        let request = GreetRequest {
-            from: Some(self.path.replication.greeting()),
-            expected_nodes: 0,
-            founding: None,
-        };
+        let request = GreetRequest::default();
         self.path.peers.greet(address, request, GREET_TIMEOUT).await
     }
 

@@ -188,10 +188,7 @@ impl Surveyor {
     /// Returns the id of the node that answers at an address, unless it is in another cluster.
     async fn node_at(&self, address: &str) -> Option<u64> {
         let local = self.path.replication.greeting();
-        let request = GreetRequest {
-            from: Some(local.clone()),
-            ..GreetRequest::default()
-        };
+        let request = GreetRequest::default();
         let answer = self
             .path
             .peers
