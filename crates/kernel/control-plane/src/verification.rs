@@ -40,14 +40,6 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Each node's answer about its replica of a shard: the replica's status, or `None` if it has none.
 type Descriptions = Answers<Option<ShardStatus>>;
 
-/// The status of a shard's replicas.
-struct Replicas {
-    /// The status of each member's replica, or the reason why it is unknown.
-    nodes: BTreeMap<u64, Result<ShardStatus, Failure>>,
-    /// The index of the last entry that any replica has applied.
-    applied_index: u64,
-}
-
 /// Compares the replicas of shards, and describes and hashes those of this node.
 pub struct Verifier {
     path: RequestPath,
@@ -124,16 +116,29 @@ impl Verifier {
     ) -> VerifyResponse {
         let mut retries = RETRY.start();
         loop {
-            let before = self.replicas(shard_id, silent).await;
+            let before = self.describe_replicas(shard_id, silent).await;
             tokio::time::sleep(WATCH).await;
-            let replicas = self.replicas(shard_id, silent).await;
+            let after = self.describe_replicas(shard_id, silent).await;
 
             // Aim beyond the end of a growing log, and further with each attempt.
-            let growth = replicas.applied_index.saturating_sub(before.applied_index);
-            let log_index = replicas.applied_index + growth * 2 * u64::from(retries.attempt());
-            let hashes = self
-                .hash_replicas(replicas, shard_id, log_index, bytes_per_second)
-                .await;
+            let applied_index = highest_applied_index(&after);
+            let growth = applied_index.saturating_sub(highest_applied_index(&before));
+            let log_index = applied_index + growth * 2 * u64::from(retries.attempt());
+            let request = HashReplicaRequest {
+                shard_id,
+                log_index,
+                wait_ms: APPLY_WAIT.as_millis() as u64,
+                bytes_per_second,
+            };
+
+            // Nodes that are no longer members are left out, since their replicas may never catch
+            // up.
+            let mut hashing = Vec::new();
+            for node_id in self.members_to_verify(shard_id, &after, silent) {
+                let hashed = self.hash_replica_of(node_id, &after, request);
+                hashing.push(async move { (node_id, hashed.await) });
+            }
+            let hashes = join_all(hashing).await;
 
             let is_worth_retrying = hashes
                 .iter()
@@ -145,42 +150,15 @@ impl Verifier {
         }
     }
 
-    /// Hashes all replicas at once. Returns each node's id with its hash, or why there is none.
-    async fn hash_replicas(
-        &self,
-        replicas: Replicas,
-        shard_id: u32,
-        log_index: u64,
-        bytes_per_second: u64,
-    ) -> Vec<(u64, Result<HashReplicaResponse, Failure>)> {
-        let nodes = replicas.nodes.into_iter();
-        let requests = nodes.map(|(node_id, status)| async move {
-            if let Err(failure) = status {
-                return (node_id, Err(failure));
-            }
-            let hashed = self
-                .hash_replica_of(node_id, shard_id, log_index, bytes_per_second)
-                .await;
-            (node_id, hashed)
-        });
-        join_all(requests).await
-    }
-
-    /// Asks a node, which may be this one, to hash its replica.
+    /// Asks a node, which may be this one, to hash the replica that it has described.
     async fn hash_replica_of(
         &self,
         node_id: u64,
-        shard_id: u32,
-        log_index: u64,
-        bytes_per_second: u64,
+        descriptions: &Descriptions,
+        request: HashReplicaRequest,
     ) -> Result<HashReplicaResponse, Failure> {
-        let wait_ms = APPLY_WAIT.as_millis() as u64;
-        let request = HashReplicaRequest {
-            shard_id,
-            log_index,
-            wait_ms,
-            bytes_per_second,
-        };
+        check_has_replica(node_id, descriptions)?;
+
         let hashing = async {
             if node_id == self.path.cluster.node_id() {
                 return self.hash_replica(request).await;
@@ -208,54 +186,17 @@ impl Verifier {
         })
     }
 
-    /// Returns the status of each member's replica of a shard. Nodes in `silent` are not asked, and
-    /// those that do not answer are added to it.
-    async fn replicas(&self, shard_id: u32, silent: &mut BTreeMap<u64, Failure>) -> Replicas {
-        let descriptions = self.describe_replicas(shard_id, silent).await;
-        silent.extend(descriptions.failures.clone());
-
-        let members = self.members_to_verify(shard_id, &descriptions, silent);
-        let applied_index = statuses(&descriptions)
-            .map(|status| status.applied_index)
-            .max()
-            .unwrap_or(0);
-
-        // Nodes that are no longer members are left out, since their replicas may never catch up.
-        let mut nodes = BTreeMap::new();
-        for node_id in members {
-            let status = match descriptions.responses.get(&node_id) {
-                Some(Some(status)) => Ok(status.clone()),
-                Some(None) => Err(Failure::new(
-                    Reason::NotReady,
-                    "the node has no replica of this shard yet; retry when the shard has been \
-                     copied to the node",
-                )),
-                None => match descriptions.failures.get(&node_id) {
-                    Some(failure) => Err(failure.clone()),
-                    None => Err(Failure::internal(
-                        "the node is not a known member of the cluster, and may have just joined \
-                         or left; retry the command",
-                    )),
-                },
-            };
-            nodes.insert(node_id, status);
-        }
-        Replicas {
-            nodes,
-            applied_index,
-        }
-    }
-
     /// Asks all nodes about their replicas of a shard. A silent node's earlier failure stands in
-    /// for its answer.
+    /// for its answer. Nodes that do not answer are added to `silent`.
     async fn describe_replicas(
         &self,
         shard_id: u32,
-        silent: &BTreeMap<u64, Failure>,
+        silent: &mut BTreeMap<u64, Failure>,
     ) -> Descriptions {
+        let silent_before = &*silent;
         let ask = |node: Node| async move {
             let node_id = node.node_id;
-            let answer = match silent.get(&node_id) {
+            let answer = match silent_before.get(&node_id) {
                 Some(failure) => Err(failure.clone()),
                 None if node_id == self.path.cluster.node_id() => Ok(self.local_replica(shard_id)),
                 None => {
@@ -267,7 +208,10 @@ impl Verifier {
             };
             answer.map(|answer| answer.replica)
         };
-        ask_all(self.path.cluster.members(), ask).await
+        let descriptions = ask_all(self.path.cluster.members(), ask).await;
+
+        silent.extend(descriptions.failures.clone());
+        descriptions
     }
 
     /// Returns the nodes that should have a replica of a shard; all nodes if no replica names any.
@@ -312,6 +256,32 @@ impl Verifier {
 /// Returns the status of each replica that was described.
 fn statuses(descriptions: &Descriptions) -> impl Iterator<Item = &ShardStatus> {
     descriptions.responses.values().flatten()
+}
+
+/// Returns the index of the last entry that any replica has applied.
+fn highest_applied_index(descriptions: &Descriptions) -> u64 {
+    let indexes = statuses(descriptions).map(|status| status.applied_index);
+    indexes.max().unwrap_or(0)
+}
+
+/// Checks that a node has described a replica.
+fn check_has_replica(node_id: u64, descriptions: &Descriptions) -> Result<(), Failure> {
+    if let Some(failure) = descriptions.failures.get(&node_id) {
+        return Err(failure.clone());
+    }
+
+    match descriptions.responses.get(&node_id) {
+        Some(Some(_)) => Ok(()),
+        Some(None) => Err(Failure::new(
+            Reason::NotReady,
+            "the node has no replica of this shard yet; retry when the shard has been copied to \
+             the node",
+        )),
+        None => Err(Failure::internal(
+            "the node is not a known member of the cluster, and may have just joined or left; \
+             retry the command",
+        )),
+    }
 }
 
 /// Whether a replica had passed `log_index`, did not reach it in time, or was on a node that was
