@@ -1,14 +1,12 @@
 //! Follows the layout, the rights and the feature level in this node's replica of the catalog, and
 //! puts them into force.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
 use cirrus_proto::feature_level::ClusterLevel;
-use cirrus_proto::internal::v1::{StoredBackups, StoredCluster, StoredLayout};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Shard;
 use cirrus_routing::{ClusterSnapshot, RequestPath};
@@ -77,7 +75,7 @@ impl CatalogWatcher {
         // Take the rights as the replica has them now, without waiting for any entry.
         self.path.evaluators.rights().refresh(0, Duration::ZERO)?;
 
-        let stored_level = ClusterLevel::from_number(records.cluster.feature_level);
+        let stored_level = ClusterLevel::from_number(records.feature_level);
         if let ClusterLevel::Known(level) = stored_level
             && !self.path.replication.feature_level().has_reached(level)
         {
@@ -92,25 +90,16 @@ impl CatalogWatcher {
         }
 
         // The map comes first, so that it is never older than the layout.
-        self.path.router.notice_splits(&records.layout);
-        self.path.cluster.advance(ClusterSnapshot {
-            layout: Arc::new(records.layout),
-            backups: records.backups,
-            read_at: records.read_at,
-            nodes: Arc::new(records.nodes),
-            history_id: records.cluster.history_id,
-        });
+        self.path.router.notice_splits(&records.snapshot.layout);
+        self.path.cluster.advance(records.snapshot);
         Ok(())
     }
 }
 
 /// What the catalog held at one index of its log.
 struct CatalogRecords {
-    read_at: u64,
-    layout: StoredLayout,
-    backups: Arc<StoredBackups>,
-    nodes: BTreeMap<u64, catalog::KnownNode>,
-    cluster: StoredCluster,
+    snapshot: ClusterSnapshot,
+    feature_level: u32,
 }
 
 impl CatalogRecords {
@@ -118,15 +107,22 @@ impl CatalogRecords {
     /// has applied an entry in the meantime.
     fn read(replica: &Shard) -> Result<CatalogRecords, Failure> {
         loop {
-            let records = CatalogRecords {
-                read_at: applied_index(replica),
-                layout: catalog::layout(&replica.view())?,
-                backups: Arc::new(catalog::backups(&replica.view())?),
-                nodes: catalog::nodes(&replica.view())?,
-                cluster: catalog::cluster(&replica.view())?.unwrap_or_default(),
+            let read_at = applied_index(replica);
+            let view = replica.view();
+            let cluster = catalog::cluster(&view)?.unwrap_or_default();
+            let snapshot = ClusterSnapshot {
+                layout: Arc::new(catalog::layout(&view)?),
+                backups: Arc::new(catalog::backups(&view)?),
+                read_at,
+                nodes: Arc::new(catalog::nodes(&view)?),
+                history_id: cluster.history_id,
             };
-            if applied_index(replica) == records.read_at {
-                return Ok(records);
+
+            if applied_index(replica) == read_at {
+                return Ok(CatalogRecords {
+                    snapshot,
+                    feature_level: cluster.feature_level,
+                });
             }
         }
     }
