@@ -57,14 +57,6 @@ pub struct Backstop {
     postponements: AtomicU64,
 }
 
-/// What another node has said about itself in an exchange.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum PeerState {
-    Ready,
-    NotReady,
-    Restarting,
-}
-
 impl Backstop {
     /// Begins to listen for incidents. Without any, it sends and writes nothing.
     pub fn start(
@@ -151,12 +143,17 @@ impl Backstop {
     }
 
     /// Merges this node's incidents with those of each other node.
-    async fn exchange(&self, peers: &PeerClient) -> Answers<PeerState> {
+    async fn exchange(&self, peers: &PeerClient) -> Answers<IncidentListAnswer> {
         let others = self.path.cluster.other_members();
         ask_all(others, |node| self.exchange_with(peers, node)).await
     }
 
-    async fn exchange_with(&self, peers: &PeerClient, node: Node) -> Result<PeerState, Failure> {
+    /// Returns what the node says about itself. Its incidents are taken out of the answer.
+    async fn exchange_with(
+        &self,
+        peers: &PeerClient,
+        node: Node,
+    ) -> Result<IncidentListAnswer, Failure> {
         let list = IncidentList {
             incidents: self.quarantine.incidents().all().to_vec(),
         };
@@ -165,17 +162,10 @@ impl Backstop {
         let response = peers
             .ask(&Recipient::from(&node), CATALOG_SHARD, request, deadline)
             .await?;
-        let answer = IncidentListAnswer::try_from(response)?;
-
-        self.quarantine
-            .change(|incidents| incidents.merge(answer.incidents));
-        Ok(if answer.is_restarting {
-            PeerState::Restarting
-        } else if answer.is_ready {
-            PeerState::Ready
-        } else {
-            PeerState::NotReady
-        })
+        let mut answer = IncidentListAnswer::try_from(response)?;
+        let theirs = std::mem::take(&mut answer.incidents);
+        self.quarantine.change(|incidents| incidents.merge(theirs));
+        Ok(answer)
     }
 
     /// Puts another node's incidents into force, and answers with all that are known. They are
@@ -305,15 +295,14 @@ impl Backstop {
 
     /// Whether a node says that it is restarting, or does not serve shortly after an incident of
     /// its own.
-    fn is_any_restarting(&self, peers: &Answers<PeerState>) -> bool {
-        let mut states = peers.responses.values();
-        if states.any(|state| *state == PeerState::Restarting) {
+    fn is_any_restarting(&self, peers: &Answers<IncidentListAnswer>) -> bool {
+        if peers.responses.values().any(|answer| answer.is_restarting) {
             return true;
         }
 
         let is_down = |node_id: u64| {
-            peers.failures.contains_key(&node_id)
-                || peers.responses.get(&node_id) == Some(&PeerState::NotReady)
+            let answer = peers.responses.get(&node_id);
+            peers.failures.contains_key(&node_id) || answer.is_some_and(|answer| !answer.is_ready)
         };
         let since_ms = self.path.cluster.now_ms().saturating_sub(RESTART_WINDOW_MS);
         let incidents = self.quarantine.incidents();
