@@ -5,13 +5,14 @@ use std::path::Path;
 
 use cirrus_platform::{Disk as _, SystemDisk};
 use cirrus_proto::internal::v1::{LogId, NodeIdentity};
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, feature_level};
 use cirrus_storage::{
     InspectedLog, LoggedReplica, NodeLog, ShardState, SharedResources, StorageConfig, StorageError,
 };
 
 use crate::backstop::QuarantineFile;
 use crate::identity;
+use crate::wording::conflict;
 
 const REFILL: &str = "If the other nodes have a quorum, move the data directory aside, and start \
                       the node with --join to copy their data. Otherwise keep the directory, and \
@@ -126,7 +127,7 @@ fn examine_log(directory: &Path, identity: Option<&NodeIdentity>) -> Result<Exam
         }),
         Err(StorageError::Refused(reason)) => {
             let text = format!("{reason}: stop the node first");
-            Err(Failure::new(Reason::NodeConflict, text))
+            Err(conflict(text))
         }
         Err(error) => Ok(unreadable(error.to_string())),
     }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use cirrus_platform::{Disk, SystemDisk, threads};
 use cirrus_proto::internal::v1::{Founding, NodeIdentity};
-use cirrus_proto::{DATA_FORMAT, Failure, Reason, feature_level};
+use cirrus_proto::{DATA_FORMAT, Failure, feature_level};
 use cirrus_storage::{create_directory, replace_file, seal, unseal};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::migration::migrate_identity;
+use crate::wording::conflict;
 
 /// The version that the first release has written.
 const FIRST_DATA_FORMAT: u32 = 2;
@@ -165,7 +166,7 @@ fn check_has_no_shards(disk: &dyn Disk, data_dir: &Path) -> Result<(), Failure> 
          --join to copy the data from the other nodes",
         data_dir.display()
     );
-    Err(Failure::new(Reason::NodeConflict, text))
+    Err(conflict(text))
 }
 
 /// Checks that this program knows the format and the feature level in the file at `path`.
@@ -189,7 +190,7 @@ fn check_is_supported(identity: &NodeIdentity, path: &Path) -> Result<(), Failur
     match feature_level::incompatibility(level) {
         Some(problem) => {
             let text = format!("{}: {problem}", path.display());
-            Err(Failure::new(Reason::NodeConflict, text))
+            Err(conflict(text))
         }
         None => Ok(()),
     }
@@ -222,6 +223,7 @@ fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<()
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use cirrus_proto::Reason;
     use prost::Message as _;
 
     use super::*;

@@ -1,4 +1,16 @@
-//! Names nodes and shards in messages for people.
+//! Names nodes and shards in messages for people, and makes the usual failures of such messages.
+
+use cirrus_proto::{Failure, Reason};
+
+/// Returns the failure of a change that the cluster's state does not allow.
+pub(crate) fn refused(text: impl Into<String>) -> Failure {
+    Failure::new(Reason::ChangeRefused, text)
+}
+
+/// Returns the failure of a node that does not fit its cluster or its data directory.
+pub(crate) fn conflict(text: String) -> Failure {
+    Failure::new(Reason::NodeConflict, text)
+}
 
 /// Formats node ids as "node 1" or "nodes 1 and 4".
 pub(crate) fn named_nodes(ids: &[u64]) -> String {
@@ -29,4 +41,12 @@ pub(crate) fn named_shards(shard_ids: &[u32]) -> String {
         ..=NAMED_MAX => format!("shards {listed}"),
         count => format!("{count} shards (among them {listed})"),
     }
+}
+
+/// Like [`named_shards`], but returns `None` if there are none.
+pub(crate) fn name_if_any(shard_ids: &[u32]) -> Option<String> {
+    if shard_ids.is_empty() {
+        return None;
+    }
+    Some(named_shards(shard_ids))
 }

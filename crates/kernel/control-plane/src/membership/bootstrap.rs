@@ -26,6 +26,7 @@ use super::Membership;
 use super::discovery::{Discovery, NO_EXPECTATION};
 use super::founding::OPENED_AT_ONCE;
 use super::registrar::{COMMAND_TIMEOUT, GREET_TIMEOUT, HOLDER_ANSWERS, TAKEN_ID};
+use crate::wording::conflict;
 
 /// How long a node keeps trying to join while its id seems to be in use. The id may belong to an
 /// earlier process of this node: after that process was killed, the cluster may need a few seconds
@@ -125,7 +126,7 @@ impl Membership {
             {
                 Ok(feature_level::UNKNOWN) => {}
                 Ok(level) => match feature_level::incompatibility(level) {
-                    Some(problem) => last_failure = Failure::new(Reason::NodeConflict, problem),
+                    Some(problem) => last_failure = conflict(problem),
                     None => return Ok(()),
                 },
                 Err(_) if last_failure.reason == Reason::NodeConflict => {}

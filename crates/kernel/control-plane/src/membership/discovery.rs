@@ -7,7 +7,8 @@ use cirrus_proto::internal::v1::{GreetRequest, GreetResponse};
 use cirrus_replication::Node;
 use cirrus_routing::PeerClient;
 
-use super::registrar::{GREET_TIMEOUT, conflict, parse_node};
+use super::registrar::{GREET_TIMEOUT, parse_node};
+use crate::wording::conflict;
 
 /// Stands for a number of nodes in a greeting that is not about `--expect`.
 pub(super) const NO_EXPECTATION: u32 = 0;

@@ -19,8 +19,9 @@ use futures::StreamExt as _;
 use tokio::time::Instant;
 
 use super::Membership;
-use super::registrar::{conflict, has_same_data};
+use super::registrar::has_same_data;
 use crate::planning::first_voters_max;
+use crate::wording::conflict;
 
 const GREET_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);

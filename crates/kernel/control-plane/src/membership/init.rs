@@ -12,6 +12,7 @@ use super::discovery::{Discovery, NO_EXPECTATION};
 use super::registrar::COMMAND_TIMEOUT;
 use super::{Membership, may_found};
 use crate::placement::check_address;
+use crate::wording::conflict;
 
 /// All founders must answer at the same time, so they cannot be many.
 const FOUNDERS_MAX: usize = 100;
@@ -95,7 +96,7 @@ impl Membership {
                     "one of these {count} nodes has --expect {expected}; restart that node \
                      without --expect"
                 );
-                return Err(Failure::new(Reason::NodeConflict, text));
+                return Err(conflict(text));
             }
         }
         Ok(nodes)

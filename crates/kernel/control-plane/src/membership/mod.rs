@@ -13,13 +13,14 @@ pub(crate) mod registrar;
 use std::sync::Arc;
 
 use cirrus_platform::tasks::Tasks;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{GreetRequest, GreetResponse, Greeting};
-use cirrus_proto::{Failure, Reason};
 use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 
 use self::registrar::Registrar;
 use crate::identity::IdentityFile;
+use crate::wording::conflict;
 
 /// What a node's certificate says about the cluster that it may create.
 pub trait CertifiedCluster: Send + Sync {
@@ -95,7 +96,7 @@ impl Membership {
                      cluster; restart that node with the correct number, or without --expect",
                     self.path.cluster.node_id()
                 );
-                return Err(Failure::new(Reason::NodeConflict, text));
+                return Err(conflict(text));
             }
             self.adopt(founding).await?;
         } else if let Some(greeting) = request.from {

@@ -12,14 +12,14 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, MemberNode, RegisterNode,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Node, knows_of_other_nodes};
 use cirrus_routing::{MAY_FORWARD, RequestPath, ask_all};
 use tokio::time::Instant;
 
 use crate::identity;
 use crate::status::survey::Surveyor;
-use crate::wording::named_shards;
+use crate::wording::{conflict, named_shards};
 
 /// The metadata field in which a failure names the node id that is already taken.
 pub(super) const TAKEN_ID: &str = "taken_node_id";
@@ -228,7 +228,7 @@ impl Registrar {
              down",
             named_shards(&shard_ids)
         );
-        Err(Failure::new(Reason::NodeConflict, text))
+        Err(conflict(text))
     }
 
     /// Greets the node at an address, and returns its identity.
@@ -271,10 +271,6 @@ impl Registrar {
             .await?;
         Ok(())
     }
-}
-
-pub(super) fn conflict(text: String) -> Failure {
-    Failure::new(Reason::NodeConflict, text)
 }
 
 /// Predicts `Registrar::check_may_resume` without the catalog, from the file PEERS, which may be a

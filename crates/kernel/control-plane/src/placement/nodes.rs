@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::v1::{
     AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest,
     GetPlanResponse, PauseMovesRequest, PauseMovesResponse, Plan, RemoveNodeRequest,
     RemoveNodeResponse, SplitShardsRequest, SplitShardsResponse,
 };
-use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Node;
 use tokio::time::Instant;
 
@@ -18,6 +18,7 @@ use super::Placement;
 use super::layout_editor::EditMode;
 use crate::membership::registrar::ADDRESS_BYTES_MAX;
 use crate::planning::{Departure, Draft, NodeFacts, check_zone};
+use crate::wording::refused;
 
 /// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the lowest
 /// reservation is dropped.
@@ -42,9 +43,7 @@ impl Placement {
         } = request;
         check_address(&address).map_err(|problem| Failure::invalid_field("address", problem))?;
         check_zone(&zone).map_err(|problem| Failure::invalid_field("zone", problem))?;
-        self.registrar
-            .check_may_grow(&address)
-            .map_err(|problem| Failure::new(Reason::ChangeRefused, problem))?;
+        self.registrar.check_may_grow(&address).map_err(refused)?;
 
         let absent_ids = self.surveyor.absent_from(&address).await;
         let cluster = self.path.cluster.clone();

@@ -7,12 +7,13 @@ use cirrus_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest,
     GetSettingsResponse, Setting,
 };
-use cirrus_proto::{Failure, Reason, settings};
+use cirrus_proto::{Failure, settings};
 use tokio::time::Instant;
 
 use super::Placement;
 use super::layout_editor::EditMode;
 use crate::planning::Draft;
+use crate::wording::refused;
 
 pub(super) const VERSIONS_KEPT: usize = 20;
 
@@ -128,7 +129,7 @@ fn check_replication_factor(factor: u64, layout: &StoredLayout) -> Result<(), Fa
             "{factor} replicas need {factor} nodes, and the cluster has {nodes}; add nodes first \
              with `cirrus cluster add`"
         );
-        return Err(Failure::new(Reason::ChangeRefused, text));
+        return Err(refused(text));
     }
     Ok(())
 }

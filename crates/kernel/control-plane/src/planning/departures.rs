@@ -2,11 +2,11 @@
 
 use cirrus_proto::internal::v1::{LostNodes, RestorePhase, ShardLayout, StoredBranch};
 use cirrus_proto::v1::NodeState;
-use cirrus_proto::{Failure, Reason, counted};
+use cirrus_proto::{Failure, counted};
 
 use super::{Draft, NO_NODE};
 use crate::recovery::restore_lock::NO_TOKEN;
-use crate::wording::listed;
+use crate::wording::{listed, refused};
 
 /// Far more versions of one schema, or schedules, than a cluster ever has.
 const LOST_NUMBERS_MAX: u64 = 1_000_000;
@@ -20,10 +20,6 @@ pub(crate) struct Departure {
     pub(crate) accept_fewer_replicas: bool,
     /// The node that should get its replicas, or [`NO_NODE`].
     pub(crate) replacement_node_id: u64,
-}
-
-fn refused(text: String) -> Result<(), Failure> {
-    Err(Failure::new(Reason::ChangeRefused, text))
 }
 
 impl Draft {
@@ -71,10 +67,10 @@ impl Draft {
 
         let is_usable = self.is_active(replacement_id) && self.works(replacement_id);
         if replacement_id == node_id || !is_usable {
-            return refused(format!(
+            return Err(refused(format!(
                 "node {replacement_id} cannot replace node {node_id}: the replacement must be \
                  another node that is active and running"
-            ));
+            )));
         }
         Ok(())
     }
@@ -166,16 +162,16 @@ impl Draft {
         let node_id = departure.node_id;
         let replicas = self.layout.replicas_wanted();
         if replicas == 0 {
-            return refused(format!(
+            return Err(refused(format!(
                 "node {node_id} is the last active node, so all data would be lost without it; \
                  add another node first"
-            ));
+            )));
         }
         if let Some(leaderless) = self.leaderless() {
-            return refused(format!(
+            return Err(refused(format!(
                 "{leaderless}, so node {node_id} may have the only copy of some writes. Start the \
                  missing nodes first"
-            ));
+            )));
         }
         if replicas < replicas_before && !departure.accept_fewer_replicas {
             let risk = if replicas < 3 {
@@ -183,16 +179,16 @@ impl Draft {
             } else {
                 ""
             };
-            return refused(format!(
+            return Err(refused(format!(
                 "without node {node_id}, every shard would have {} instead of \
                  {replicas_before}{risk}. Add a node first (`cirrus cluster add`), or use \
                  --accept-fewer-replicas",
                 counted(replicas, "replica")
-            ));
+            )));
         }
 
         match self.forecast().end.stranded_on(node_id) {
-            Some(problem) => refused(problem),
+            Some(problem) => Err(refused(problem)),
             None => Ok(()),
         }
     }

@@ -4,7 +4,7 @@ use cirrus_proto::settings::{MOVES_MAX, TRANSFER_MIB_PER_SECOND};
 use cirrus_proto::v1::{Move, Plan, Split};
 
 use super::Draft;
-use crate::wording::named_shards;
+use crate::wording::name_if_any;
 
 /// The time that a move takes apart from copying, in milliseconds: for its steps, and for the
 /// reports about them.
@@ -243,12 +243,4 @@ impl Draft {
             "no running node with enough space can take {shards} from node {node_id}: {REMEDY}"
         ))
     }
-}
-
-/// Names shards in a sentence; `None` if there are none.
-fn name_if_any(shard_ids: &[u32]) -> Option<String> {
-    if shard_ids.is_empty() {
-        return None;
-    }
-    Some(named_shards(shard_ids))
 }

@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 
 use cirrus_proto::settings::SPLIT_IDLE_PERCENT;
 use cirrus_proto::v1::{Split, SplitShardsRequest};
-use cirrus_proto::{Failure, Reason, SHARDS_MAX, ShardMap, counted};
+use cirrus_proto::{Failure, SHARDS_MAX, ShardMap, counted};
 
 use super::{Draft, ShardFacts};
+use crate::wording::refused;
 
 /// Maximum number of entries that a voter may lack when a split begins. One that is further behind
 /// might need copies of both shards.
@@ -14,10 +15,6 @@ const LAG_MAX: u64 = 1000;
 pub(crate) const SPLIT_REASON_BYTES_MAX: usize = 64;
 /// In a request, leaves the choice of the shards to the planner.
 const ANY_SHARD: u32 = 0;
-
-fn refused(text: String) -> Result<(), Failure> {
-    Err(Failure::new(Reason::ChangeRefused, text))
-}
 
 impl Draft {
     /// Adds the splits that an operator asks for, unless they are planned or complete.
@@ -63,11 +60,11 @@ impl Draft {
     /// `planned` to `wanted` shards.
     fn check_may_grow(&self, shard_id: u32, planned: u32, wanted: u32) -> Result<(), Failure> {
         if shard_id != ANY_SHARD && wanted != planned + 1 {
-            return refused(format!(
+            return Err(refused(format!(
                 "this split would make {} shards, not {wanted}; another split may have run \
                  concurrently, so check `cirrus status`",
                 planned + 1
-            ));
+            )));
         }
 
         if wanted < planned {
@@ -82,7 +79,7 @@ impl Draft {
                      `cirrus cluster split --cancel`"
                 )
             };
-            return refused(text);
+            return Err(refused(text));
         }
 
         Ok(())

@@ -12,8 +12,9 @@ use cirrus_replication::Recipient;
 use cirrus_routing::{Answers, REQUEST_TIMEOUT, RequestPath, ask_all};
 use tokio::time::Instant;
 
-use super::{ANSWER_TIMEOUT, PAUSE, refused};
+use super::{ANSWER_TIMEOUT, PAUSE};
 use crate::placement::layout_editor::LayoutEditor;
+use crate::wording::refused;
 
 /// Both ends of the requests between nodes during a recovery.
 pub struct RecoveryPeers {

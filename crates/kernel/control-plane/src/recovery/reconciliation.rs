@@ -20,6 +20,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::peers::RecoveryPeers;
+use crate::wording::refused;
 
 /// What the data shards' replicas know.
 #[derive(Default)]
@@ -63,7 +64,7 @@ impl Heads {
                     "shard {shard_id} was split off, and its data has not survived: start one of \
                      the lost nodes, or restore a backup"
                 );
-                return Err(Failure::new(Reason::ChangeRefused, text));
+                return Err(refused(text));
             };
             splits.push(split);
         }

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RecoveryAnswer, StoredLayout, StoredRestore};
 use cirrus_proto::v1::RestoreState;
-use cirrus_proto::{Failure, Reason};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
@@ -15,6 +15,7 @@ use super::peers::RecoveryPeers;
 use crate::placement::layout_editor::{EditMode, LayoutEditor};
 use crate::planning::Draft;
 use crate::status::survey::Surveyor;
+use crate::wording::refused;
 
 /// The token in the layout while no restore holds the lock.
 pub const NO_TOKEN: u64 = 0;
@@ -113,7 +114,6 @@ impl RestoreLock {
 
 impl RestoreChange {
     fn apply(&self, draft: &mut Draft) -> Result<(), Failure> {
-        let refused = |text: &str| Err(Failure::new(Reason::ChangeRefused, text));
         let current_token = draft.layout.restore_token();
         if current_token != self.from_token {
             // Another restore may have opened the cluster, too, so the job must match as well.
@@ -122,12 +122,14 @@ impl RestoreChange {
             if is_repetition {
                 return Ok(());
             }
-            return refused("the restore was changed concurrently: see `cirrus jobs`");
+            return Err(refused(
+                "the restore was changed concurrently: see `cirrus jobs`",
+            ));
         }
         if self.from_token == NO_TOKEN && !draft.layout.planned_splits.is_empty() {
-            return refused(
+            return Err(refused(
                 "shards are being split: wait until `cirrus cluster plan` shows no splits",
-            );
+            ));
         }
 
         draft.events.extend(self.event.clone());

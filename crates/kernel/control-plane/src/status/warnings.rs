@@ -13,7 +13,7 @@ use cirrus_replication::DiskHealth;
 
 use super::timer_warnings::timer_findings;
 use crate::health::Condition;
-use crate::wording::{named_nodes, named_shards};
+use crate::wording::{name_if_any, named_nodes};
 
 /// A node whose system clock differs by more than this from the median of all nodes' clocks uses a
 /// corrected time.
@@ -245,10 +245,7 @@ fn name_shards_where(
 ) -> Option<String> {
     let shards = status.shards.iter().filter(|shard| condition(shard));
     let shard_ids: Vec<u32> = shards.map(|shard| shard.shard_id).collect();
-    if shard_ids.is_empty() {
-        return None;
-    }
-    Some(named_shards(&shard_ids))
+    name_if_any(&shard_ids)
 }
 
 /// Warns of the shards without a leader.

@@ -2,11 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
-use cirrus_proto::feature_level;
 use cirrus_proto::v1::{
     RestartNodeRequest, RestartNodeResponse, StopNodeRequest, StopNodeResponse,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::Replication;
 use futures::future::BoxFuture;
 use tokio::sync::{Mutex, watch};
@@ -14,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::lease::StopLeases;
 use crate::status::LocalStatus;
+use crate::wording::refused;
 
 /// The program with which the node would restart.
 pub trait InstalledProgram: Send + Sync {
@@ -183,8 +183,7 @@ impl StopOrders {
 
     fn check_is_not_stopping(&self) -> Result<(), Failure> {
         if self.status.is_stopping() {
-            return Err(Failure::new(
-                Reason::ChangeRefused,
+            return Err(refused(
                 "the node is stopping already; wait until the node has stopped",
             ));
         }
@@ -208,7 +207,7 @@ impl StopOrders {
                  {starts}); check whether the node still needs this request",
                 local.starts
             );
-            return Err(Failure::new(Reason::ChangeRefused, text));
+            return Err(refused(text));
         }
         Ok(())
     }
@@ -228,7 +227,7 @@ fn check_supports_level(program: &ProgramVersion, level: u32) -> Result<(), Fail
         "the installed version {} does not support the cluster's feature level {level}: {remedy}",
         program.version
     );
-    Err(Failure::new(Reason::ChangeRefused, text))
+    Err(refused(text))
 }
 
 #[cfg(test)]
