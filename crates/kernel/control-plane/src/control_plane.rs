@@ -148,7 +148,7 @@ impl ControlPlane {
             calls: Calls::new(path),
             top: Top::new(path),
             jobs: Jobs::new(path),
-            recent_metrics: RecentMetrics::new(path, &surveyor),
+            recent_metrics: RecentMetrics::new(path),
             capacity: Capacity::new(path.evaluators.procedure_settings()),
             status,
             surveyor,

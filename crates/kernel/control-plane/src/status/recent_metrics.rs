@@ -2,17 +2,18 @@
 //! Prometheus.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_gateway::{MethodMetrics, RequestContext};
-use cirrus_proto::Failure;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{FunctionCount, GetMetricsRequest, GetMetricsResponse, MetricsSample};
-use cirrus_routing::{Answers, RequestPath};
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::{Node, Recipient};
+use cirrus_routing::{Answers, RequestPath, ask_all};
 use parking_lot::Mutex;
+use tokio::time::timeout;
 
-use crate::Surveyor;
+use super::survey::ANSWER_TIMEOUT;
 
 const INTERVAL_MS: u64 = 2000;
 const KEPT_MS: u64 = 15 * 60 * 1000;
@@ -120,15 +121,13 @@ fn add_function(totals: &mut Vec<FunctionCount>, count: FunctionCount) {
 
 pub(crate) struct RecentMetrics {
     path: RequestPath,
-    surveyor: Arc<Surveyor>,
     series: Mutex<Series>,
 }
 
 impl RecentMetrics {
-    pub(crate) fn new(path: &RequestPath, surveyor: &Arc<Surveyor>) -> Self {
+    pub(crate) fn new(path: &RequestPath) -> Self {
         RecentMetrics {
             path: path.clone(),
-            surveyor: surveyor.clone(),
             series: Mutex::default(),
         }
     }
@@ -182,7 +181,7 @@ impl RecentMetrics {
         let others = if context.is_forwarded {
             Answers::default()
         } else {
-            self.surveyor.metrics_of_others(&request).await
+            self.metrics_of_others(&request).await
         };
 
         let mut sums = self.series.lock().select(&request);
@@ -196,6 +195,24 @@ impl RecentMetrics {
             interval_ms: INTERVAL_MS,
             unreachable_node_ids: others.failures.into_keys().collect(),
         })
+    }
+
+    /// Asks the other nodes for their metrics.
+    async fn metrics_of_others(&self, request: &GetMetricsRequest) -> Answers<GetMetricsResponse> {
+        let ask = |node: Node| async move {
+            if !self.path.replication.can_call(node.node_id) {
+                return Err(Failure::new(
+                    Reason::NoLeader,
+                    "the node is unreachable; check `cirrus status`",
+                ));
+            }
+            let recipient = Recipient::from(&node);
+            let asking = self.path.peers.metrics(&recipient, request.clone());
+            timeout(ANSWER_TIMEOUT, asking)
+                .await
+                .map_err(Failure::internal)?
+        };
+        ask_all(self.path.cluster.other_members(), ask).await
     }
 }
 

@@ -8,12 +8,10 @@ use std::time::Duration;
 use cirrus_diagnosis::NodeReports;
 use cirrus_diagnosis::majority::has_majority;
 use cirrus_proto::internal::v1::{GreetRequest, StoredLayout};
-use cirrus_proto::v1::{
-    GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope,
-};
+use cirrus_proto::v1::{NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Recipient, Shard};
-use cirrus_routing::{Answers, RequestPath, ask_all, no_catalog};
+use cirrus_routing::{RequestPath, ask_all, no_catalog};
 use tokio::time::{Instant, timeout};
 
 use super::LocalStatus;
@@ -24,7 +22,7 @@ use crate::planning::{Draft, NodeFacts, Observed, ShardFacts};
 
 /// How long to wait for a node. A client's deadline may be as short as two seconds, and its request
 /// must have time left to act on the answers.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The nodes' answers.
 pub struct Survey {
@@ -201,27 +199,6 @@ impl Surveyor {
             return None;
         }
         greeting.node.map(|node| node.node_id)
-    }
-
-    /// Asks the other nodes for their metrics.
-    pub async fn metrics_of_others(
-        &self,
-        request: &GetMetricsRequest,
-    ) -> Answers<GetMetricsResponse> {
-        let ask = |node: Node| async move {
-            if !self.path.replication.can_call(node.node_id) {
-                return Err(Failure::new(
-                    Reason::NoLeader,
-                    "the node is unreachable; check `cirrus status`",
-                ));
-            }
-            let recipient = Recipient::from(&node);
-            let asking = self.path.peers.metrics(&recipient, request.clone());
-            timeout(ANSWER_TIMEOUT, asking)
-                .await
-                .map_err(Failure::internal)?
-        };
-        ask_all(self.path.cluster.other_members(), ask).await
     }
 }
 
