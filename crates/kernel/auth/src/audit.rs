@@ -5,7 +5,6 @@
 //! its count names that user.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Caller;
@@ -42,8 +41,8 @@ pub type Queued = (AuditLevel, AuditEvent);
 #[derive(Default)]
 pub struct Audit {
     kept: AuditLevel,
-    /// The number of streams that want all events.
-    listeners: Arc<AtomicUsize>,
+    /// Each stream that wants all events holds a clone.
+    listeners: Arc<()>,
     /// By level.
     queues: [Mutex<Queue>; 4],
 }
@@ -129,12 +128,8 @@ impl Queue {
 }
 
 /// Makes the node record all decisions, until it is dropped.
-pub struct Listening(Arc<AtomicUsize>);
-
-impl Drop for Listening {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
+pub struct Listening {
+    _listeners: Arc<()>,
 }
 
 const LEVELS: [AuditLevel; 4] = [
@@ -160,8 +155,9 @@ impl Audit {
 
     /// Records all decisions for as long as the result lives.
     pub fn listen(&self) -> Listening {
-        self.listeners.fetch_add(1, Ordering::Relaxed);
-        Listening(self.listeners.clone())
+        Listening {
+            _listeners: self.listeners.clone(),
+        }
     }
 
     /// Records an access decision if its level is written to the disk, or a stream listens for all
@@ -172,7 +168,7 @@ impl Audit {
         caller: &Caller,
         describe: impl FnOnce() -> AuditEvent,
     ) {
-        if !self.keeps(level) && self.listeners.load(Ordering::Relaxed) == 0 {
+        if !self.keeps(level) && Arc::strong_count(&self.listeners) == 1 {
             return;
         }
         self.queues[level as usize]
