@@ -13,7 +13,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::settings::WAIT_FOR_CLOCKS;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
-use cirrus_routing::{ClusterView, Router};
+use cirrus_routing::{RequestPath, Router};
 use futures::future::join_all;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -55,22 +55,13 @@ pub(crate) struct LostLock {
     pub(crate) lock: Lock,
 }
 
-/// One of the limits on transactions, and by how much it was exceeded.
-struct ExceededLimit {
-    field: &'static str,
-    actual: usize,
-    limit: usize,
-    text: String,
-}
-
-impl ExceededLimit {
-    fn into_failure(self) -> Failure {
-        let text = format!("{}; nothing was changed", self.text);
-        Failure::new(Reason::TransactionTooLarge, text)
-            .with("field", self.field)
-            .with("actual", self.actual)
-            .with("limit", self.limit)
-    }
+/// Returns the failure for an exceeded limit on transactions. `field` is the limit's setting.
+fn too_large(field: &str, actual: usize, limit: usize, problem: &str) -> Failure {
+    let text = format!("{problem}; nothing was changed");
+    Failure::new(Reason::TransactionTooLarge, text)
+        .with("field", field)
+        .with("actual", actual)
+        .with("limit", limit)
 }
 
 /// A transaction from its opening until it commits or gives up. A step that ends it returns the
@@ -91,12 +82,11 @@ pub(crate) struct Attempt<'a> {
 
 impl<'a> Attempt<'a> {
     pub(crate) fn open(
-        router: &'a Router,
+        path: &'a RequestPath,
         home: &'a Shard,
         handover: &'a Handover,
         contested: &'a Contested,
         settling: Settling,
-        cluster: &ClusterView,
     ) -> Result<Self, Failure> {
         let transaction_id = rand::random::<u64>().max(1);
         if let Some(activity) = &handover.activity {
@@ -106,13 +96,13 @@ impl<'a> Attempt<'a> {
 
         let transaction = OpenTransaction::new(home, transaction_id)?;
         let mut remote = RemoteData::new(transaction_id);
-        remote.ignores_clock_gaps = cluster.layout().setting(&WAIT_FOR_CLOCKS) == 0;
+        remote.ignores_clock_gaps = path.cluster.layout().setting(&WAIT_FOR_CLOCKS) == 0;
 
         Ok(Attempt {
-            router,
+            router: &path.router,
             home,
             handover,
-            limits: cluster.limits(),
+            limits: path.cluster.limits(),
             contested,
             transaction,
             remote: Arc::new(remote),
@@ -206,31 +196,25 @@ impl<'a> Attempt<'a> {
 
         let runs_max = self.limits.transaction_runs;
         if number > runs_max {
-            return self.refuse(ExceededLimit {
-                field: "limits.transaction_runs",
-                actual: number,
-                limit: runs_max,
-                text: format!(
-                    "the procedure is rerun whenever it accesses new keys in other shards, and \
-                     has reached the limit of {runs_max} runs ({ADVICE})"
-                ),
-            });
+            let problem = format!(
+                "the procedure is rerun whenever it accesses new keys in other shards, and \
+                 has reached the limit of {runs_max} runs ({ADVICE})"
+            );
+            let failure = too_large("limits.transaction_runs", number, runs_max, &problem);
+            return self.refuse(failure);
         }
 
         let cpu_ms = cpu.as_millis() as usize;
         let cpu_max_ms = self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize;
         if cpu_ms > cpu_max_ms && !self.is_sql() {
             let earlier_runs = number - 1;
-            return self.refuse(ExceededLimit {
-                field: "limits.call_cpu_ms",
-                actual: cpu_ms,
-                limit: cpu_max_ms,
-                text: format!(
-                    "the procedure is rerun whenever it accesses new keys in other shards, and \
-                     {earlier_runs} runs took {cpu_ms} ms, above the limit of {cpu_max_ms} ms \
-                     ({ADVICE})"
-                ),
-            });
+            let problem = format!(
+                "the procedure is rerun whenever it accesses new keys in other shards, and \
+                 {earlier_runs} runs took {cpu_ms} ms, above the limit of {cpu_max_ms} ms \
+                 ({ADVICE})"
+            );
+            let failure = too_large("limits.call_cpu_ms", cpu_ms, cpu_max_ms, &problem);
+            return self.refuse(failure);
         }
         Ok(())
     }
@@ -247,15 +231,12 @@ impl<'a> Attempt<'a> {
             return Ok(());
         }
 
-        self.refuse(ExceededLimit {
-            field: "limits.transaction_read_bytes",
-            actual,
-            limit,
-            text: format!(
-                "the request reads {actual} bytes from other shards, above the limit of {limit}; \
-                 read less, or give the keys a common hash tag"
-            ),
-        })
+        let problem = format!(
+            "the request reads {actual} bytes from other shards, above the limit of {limit}; \
+             read less, or give the keys a common hash tag"
+        );
+        let failure = too_large("limits.transaction_read_bytes", actual, limit, &problem);
+        self.refuse(failure)
     }
 
     /// Handles an exceeded limit. For a client's request, returns `Err`, which ends the attempt
@@ -263,8 +244,7 @@ impl<'a> Attempt<'a> {
     /// cause a retry. So this stores the failure and returns `Ok`, and the next run makes the
     /// procedure fail with it. A client's call is treated the same way, so that it still gets its
     /// trace, and is listed among the failed calls.
-    fn refuse(&mut self, exceeded: ExceededLimit) -> Result<(), Ending> {
-        let failure = exceeded.into_failure();
+    fn refuse(&mut self, failure: Failure) -> Result<(), Ending> {
         let command = self.handover.command();
         let is_from_client = matches!(command.principal(), Principal::Client(_));
         if is_from_client && call_of(command).is_none() {

@@ -170,15 +170,7 @@ impl Coordinator {
         let mut settling = Settling::after_run(&handover.needs);
         let mut retries = RETRY.start_until(handover.deadline());
         loop {
-            let cluster = &self.path.cluster;
-            let mut attempt = Attempt::open(
-                &self.path.router,
-                home,
-                handover,
-                &contested,
-                settling,
-                cluster,
-            )?;
+            let mut attempt = Attempt::open(&self.path, home, handover, &contested, settling)?;
             let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
 
