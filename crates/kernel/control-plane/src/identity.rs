@@ -58,7 +58,9 @@ impl IdentityFile {
 
     /// Whether the directory was prepared for a node that has never belonged to a cluster.
     pub fn is_unused(&self, identity: &NodeIdentity) -> bool {
-        is_unused(&*self.disk, &self.data_dir, identity)
+        identity.cluster_id.is_empty()
+            && identity.founding.is_none()
+            && !self.disk.exists(&self.data_dir.join("shards"))
     }
 
     /// Writes the identity with which the node starts, before any of its tasks run.
@@ -203,13 +205,6 @@ pub(crate) fn recorded_level(identity: &NodeIdentity) -> u32 {
     identity.feature_level.max(founded_at)
 }
 
-/// Whether the directory was prepared for a node that has never belonged to a cluster.
-fn is_unused(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> bool {
-    identity.cluster_id.is_empty()
-        && identity.founding.is_none()
-        && !disk.exists(&data_dir.join("shards"))
-}
-
 /// Writes the identity atomically and durably.
 fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
     let identity = NodeIdentity {
@@ -261,17 +256,15 @@ mod tests {
             ..Default::default()
         };
         store(&SystemDisk, directory.path(), &identity).unwrap();
-        assert!(!is_unused(
-            &SystemDisk,
-            directory.path(),
-            &NodeIdentity {
-                cluster_id: "c".to_owned(),
-                ..identity.clone()
-            }
-        ));
-        assert!(is_unused(&SystemDisk, directory.path(), &identity));
+        let data_dir = directory.path().to_owned();
+        let (file, _) = IdentityFile::open(Arc::new(SystemDisk), data_dir).unwrap();
+        assert!(!file.is_unused(&NodeIdentity {
+            cluster_id: "c".to_owned(),
+            ..identity.clone()
+        }));
+        assert!(file.is_unused(&identity));
         std::fs::create_dir(directory.path().join("shards")).unwrap();
-        assert!(!is_unused(&SystemDisk, directory.path(), &identity));
+        assert!(!file.is_unused(&identity));
     }
 
     #[test]
