@@ -13,11 +13,14 @@ use cirrus_platform::tasks::Tasks;
 use cirrus_proto::v1::JobKind;
 use cirrus_routing::RequestPath;
 
-use crate::operations::Capacity;
 use crate::{
     Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, SecurityRestore,
     TornSearch, UserRestore,
 };
+
+/// Each read of the past may hold hundreds of megabytes in memory.
+const READS_OF_THE_PAST_MAX: usize = 4;
+const RESTORES_MAX: usize = 8;
 
 /// What restores and recoveries need from the cluster's security.
 pub struct SecurityHooks {
@@ -44,7 +47,9 @@ pub struct History {
     pub(crate) user_restore: Arc<UserRestore>,
     pub(crate) recovery: Arc<Recovery>,
     pub(crate) torn_search: Arc<TornSearch>,
-    pub(crate) capacity: Capacity,
+    /// Counts the reads of the past, and the restores of users.
+    pub(crate) running_reads: Limiter,
+    pub(crate) running_restores: Limiter,
 }
 
 impl History {
@@ -87,7 +92,8 @@ impl History {
             changes: ChangeFeed::new(keys.clone(), path, &archivers),
             watchers: Limiter::with_metric("watchers", path.cluster.limits().watchers),
             torn_search: TornSearch::new(&path.reader, &past),
-            capacity: Capacity::new(),
+            running_reads: Limiter::with_metric("reads of the past", READS_OF_THE_PAST_MAX),
+            running_restores: Limiter::with_metric("restores", RESTORES_MAX),
             archivers,
             cluster_restore,
             recovery_peers,

@@ -7,12 +7,10 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_auth::{Action, Resource, needs};
-use cirrus_evaluator::Evaluators;
 use cirrus_gateway::{Authorizer, Gateway, Messages, Meter, RequestContext, Stopping};
 use cirrus_limiter::Permit;
 use cirrus_platform::threads;
@@ -23,12 +21,11 @@ use cirrus_proto::v1::{
     Change, ChangedKey, FollowRequest, FollowResponse, SqlDatabase, WatchRequest, WatchResponse,
 };
 use cirrus_proto::{Failure, Reason, routing};
-use cirrus_routing::ClusterView;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::{ChangeFeed, Subscription};
+use crate::{History, Subscription};
 
 /// If the next message is this late, the last position is sent again, so that the client knows that
 /// the stream is alive.
@@ -40,16 +37,6 @@ const CPU_PER_REQUEST: Duration = Duration::from_millis(20);
 
 /// A part of a large change takes no further key once it has this size.
 const PART_BYTES_TARGET: usize = 1 << 20;
-
-/// Opens the streams of watchers.
-pub(crate) struct Watchers {
-    cluster: Arc<ClusterView>,
-    feed: Arc<ChangeFeed>,
-    evaluators: Arc<Evaluators>,
-    authorizer: Authorizer,
-    opening_timeout: Duration,
-    stopping: Stopping,
-}
 
 /// The state of an open stream.
 struct Open {
@@ -205,114 +192,103 @@ impl Watched {
     }
 }
 
-impl Watchers {
-    pub(crate) fn new(gateway: &Gateway, feed: &Arc<ChangeFeed>) -> Watchers {
-        Watchers {
-            cluster: gateway.cluster().clone(),
-            feed: feed.clone(),
-            evaluators: gateway.evaluators().clone(),
-            authorizer: gateway.authorizer.clone(),
-            opening_timeout: gateway.shards.deadlines().longest,
-            stopping: gateway.stopping.clone(),
-        }
-    }
+/// Opens a stream with the changes of a key or a prefix.
+pub(crate) async fn watch(
+    history: &History,
+    gateway: &Gateway,
+    context: &RequestContext,
+    request: WatchRequest,
+) -> Result<Messages<WatchResponse>, Failure> {
+    let WatchRequest {
+        prefix,
+        position,
+        batch_size,
+        key,
+    } = request;
+    let request = FollowRequest {
+        start: Some(Start::Position(position)),
+        prefix,
+        batch_size,
+        key,
+        ..Default::default()
+    };
+    let has_databases = false;
+    let messages = follow(history, gateway, context, request, has_databases).await?;
+    let convert = |message: FollowResponse| WatchResponse {
+        changes: message.changes,
+        position: message.position,
+    };
+    Ok(messages.map_ok(convert).boxed())
+}
 
-    /// Opens a stream with the changes of a key or a prefix.
-    pub(crate) async fn watch(
-        &self,
-        context: &RequestContext,
-        permit: Permit,
-        request: WatchRequest,
-    ) -> Result<Messages<WatchResponse>, Failure> {
-        let WatchRequest {
-            prefix,
-            position,
-            batch_size,
-            key,
-        } = request;
-        let request = FollowRequest {
-            start: Some(Start::Position(position)),
-            prefix,
-            batch_size,
-            key,
-            ..Default::default()
-        };
-        let has_databases = false;
-        let messages = self.follow(context, permit, request, has_databases).await?;
-        let convert = |message: FollowResponse| WatchResponse {
-            changes: message.changes,
-            position: message.position,
-        };
-        Ok(messages.map_ok(convert).boxed())
-    }
+/// Opens a stream of changes. Without `has_databases`, it has only those of keys.
+pub(crate) async fn follow(
+    history: &History,
+    gateway: &Gateway,
+    context: &RequestContext,
+    mut request: FollowRequest,
+    has_databases: bool,
+) -> Result<Messages<FollowResponse>, Failure> {
+    let _permit = history.watchers.try_acquire(context.tenant)?;
+    copy_names(&mut request);
+    let watched = Watched {
+        authorizer: gateway.authorizer.clone(),
+        caller: context.caller.clone(),
+        key: request.key.clone(),
+        prefix: request.prefix.clone(),
+        user: request.user.clone(),
+        database: request.database.clone(),
+    };
+    gateway
+        .authorizer
+        .check_with_latest(&watched.caller, Action::Read, watched.resource())
+        .await?;
+    gateway.cluster().check_speaks_for_cluster()?;
 
-    /// Opens a stream of changes. Without `has_databases`, it has only those of keys.
-    pub(crate) async fn follow(
-        &self,
-        context: &RequestContext,
-        _permit: Permit,
-        mut request: FollowRequest,
-        has_databases: bool,
-    ) -> Result<Messages<FollowResponse>, Failure> {
-        copy_names(&mut request);
-        let watched = Watched {
-            authorizer: self.authorizer.clone(),
-            caller: context.caller.clone(),
-            key: request.key.clone(),
-            prefix: request.prefix.clone(),
-            user: request.user.clone(),
-            database: request.database.clone(),
-        };
-        self.authorizer
-            .check_with_latest(&watched.caller, Action::Read, watched.resource())
-            .await?;
-        self.cluster.check_speaks_for_cluster()?;
+    // Opening the stream counts as one request.
+    let meter = Meter::new(
+        gateway.evaluators(),
+        &watched.caller,
+        watched.resource().user().unwrap_or_default(),
+    );
+    drop(meter.enter(context.deadline).await?);
 
-        // Opening the stream counts as one request.
-        let meter = Meter::new(
-            &self.evaluators,
-            &watched.caller,
-            watched.resource().user().unwrap_or_default(),
-        );
-        drop(meter.enter(context.deadline).await?);
+    let answers = context.origin.as_ref().map(|origin| origin.answers.clone());
+    let tenant = context.tenant.id();
+    let has_room = Box::new(move || {
+        answers
+            .as_ref()
+            .is_none_or(|answers| answers.has_room_for_change(tenant))
+    });
+    let opening = meter.measure_future(history.changes.follow(
+        request,
+        has_databases,
+        watched.holder_of(),
+        has_room,
+    ));
+    let opening = tokio::time::timeout(gateway.shards.deadlines().longest, opening);
+    let late = |_| {
+        Failure::new(
+            Reason::DeadlineExceeded,
+            "the stream timed out while looking for its start position; retry the request",
+        )
+    };
+    let subscription = opening.await.map_err(late)??;
 
-        let answers = context.origin.as_ref().map(|origin| origin.answers.clone());
-        let tenant = context.tenant.id();
-        let has_room = Box::new(move || {
-            answers
-                .as_ref()
-                .is_none_or(|answers| answers.has_room_for_change(tenant))
-        });
-        let opening = meter.measure_future(self.feed.follow(
-            request,
-            has_databases,
-            watched.holder_of(),
-            has_room,
-        ));
-        let opening = tokio::time::timeout(self.opening_timeout, opening);
-        let late = |_| {
-            Failure::new(
-                Reason::DeadlineExceeded,
-                "the stream timed out while looking for its start position; retry the request",
-            )
-        };
-        let subscription = opening.await.map_err(late)??;
-
-        let next_within = subscription.progress_interval();
-        let messages = metered(subscription, meter.clone());
-        let open = Open {
-            messages,
-            next_within,
-            watched,
-            meter,
-            position: String::new(),
-            divides_changes: context.protocol.starts_with("gRPC"),
-            parts: VecDeque::new(),
-            stopping: self.stopping.clone(),
-            _permit,
-        };
-        Ok(stream::try_unfold(open, next).boxed())
-    }
+    let next_within = subscription.progress_interval();
+    let messages = metered(subscription, meter.clone());
+    let open = Open {
+        messages,
+        next_within,
+        watched,
+        meter,
+        position: String::new(),
+        divides_changes: context.protocol.starts_with("gRPC"),
+        parts: VecDeque::new(),
+        stopping: gateway.stopping.clone(),
+        _permit,
+    };
+    Ok(stream::try_unfold(open, next).boxed())
 }
 
 /// Gives the request's names their own memory. They stay for as long as the stream does, and as

@@ -36,7 +36,7 @@ cirrus_gateway::handlers! {
     v1::RestoreRequest => stream, Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.cluster().check_speaks_for_cluster()?;
-            let permit = history.capacity.restores.try_acquire(context.tenant)?;
+            let permit = history.running_restores.try_acquire(context.tenant)?;
             let restore = history.cluster_restore.clone();
             Ok(start_restore(restore, gateway.stopping.clone(), permit, request))
         };

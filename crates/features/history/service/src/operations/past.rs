@@ -53,7 +53,7 @@ cirrus_gateway::handlers! {
     v1::RestoreUsersRequest => stream, Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.cluster().check_speaks_for_cluster()?;
-            let permit = history.capacity.past.try_acquire(context.tenant)?;
+            let permit = history.running_reads.try_acquire(context.tenant)?;
             let restore = history.user_restore.clone();
             Ok(start_restore(restore, gateway.stopping.clone(), permit, request))
         };
@@ -102,7 +102,7 @@ async fn begin_read(
     let running = meter.enter(context.deadline).await?;
     let permits = ReadPermits {
         _running: running,
-        _capacity: history.capacity.past.try_acquire(context.tenant)?,
+        _capacity: history.running_reads.try_acquire(context.tenant)?,
     };
     Ok((meter, permits))
 }
