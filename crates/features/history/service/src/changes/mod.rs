@@ -18,6 +18,7 @@ mod unsent;
 pub(crate) mod watchers;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 
 use cirrus_encryption::Keys;
 use cirrus_proto::Failure;
@@ -26,22 +27,54 @@ use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{FollowRequest, SlotRange};
 use cirrus_routing::RequestPath;
 
+use self::feeds::Feeds;
 use self::filter::Filter;
-use self::subscription::{Beginning, Delivery, HasRoom, Sources, Subscription};
+use self::subscription::{Beginning, HasRoom, Subscription};
+use self::unsent::Unsent;
 use crate::backup::archiver::Archivers;
 use crate::log_reader::LogReader;
 use crate::transactions::unlocks::await_unlocks;
 
-/// Begins streams of changes.
+/// Begins streams of changes, and holds what all of a node's streams share.
 pub struct ChangeFeed {
-    sources: Arc<Sources>,
+    keys: Keys,
+    path: RequestPath,
+    archivers: Arc<Archivers>,
+    feeds: Feeds,
+    unsent: Arc<Unsent>,
+    subscriptions: AtomicU32,
 }
 
 impl ChangeFeed {
     /// Creates a feed without subscribers.
     pub fn new(keys: Keys, path: &RequestPath, archivers: &Arc<Archivers>) -> Arc<Self> {
+        metrics::describe_gauge!(
+            "cirrus_watchers",
+            "Open watches and other streams of changes, including the streams that live queries \
+             use."
+        );
+        metrics::describe_counter!(
+            "cirrus_watcher_log_reads_total",
+            "Reads of the Raft log or the archive for watchers that have fallen behind."
+        );
         Arc::new(ChangeFeed {
-            sources: Sources::new(keys, path, archivers),
+            keys,
+            path: path.clone(),
+            archivers: archivers.clone(),
+            feeds: Feeds::new(&path.reader),
+            unsent: Arc::default(),
+            subscriptions: AtomicU32::default(),
+        })
+    }
+
+    /// Returns an id for this cluster's current history, which changes with each recovery. Log
+    /// indexes, and so the positions of streams, are only valid within one history.
+    fn branch(&self) -> Result<String, Failure> {
+        let cluster_id = &self.path.cluster.require_info()?.cluster_id;
+        Ok(match self.path.cluster.history_id_and_recoveries()? {
+            // The positions that an earlier version has sent stay valid.
+            (0, recoveries) => format!("{cluster_id:.8}.{recoveries}"),
+            (history_id, recoveries) => format!("{cluster_id:.8}.{recoveries}.{history_id:x}"),
         })
     }
 
@@ -53,27 +86,22 @@ impl ChangeFeed {
     /// # Errors
     /// INVALID_FIELD, HISTORY_PURGED, NO_LEADER, DEADLINE_EXCEEDED, ARCHIVE_UNAVAILABLE, NOT_READY.
     pub async fn follow(
-        &self,
+        self: &Arc<Self>,
         request: FollowRequest,
         has_databases: bool,
         holder_of: Option<&[u8]>,
         has_room: HasRoom,
     ) -> Result<Subscription, Failure> {
-        let Sources {
-            keys,
-            path,
-            archivers,
-            ..
-        } = &*self.sources;
+        let path = &self.path;
         path.cluster.check_knows_cluster()?;
         path.cluster.check_not_restoring(None)?;
 
         let holder = match holder_of {
-            Some(user) => keys.ring()?.and_then(|ring| ring.generation_of(user)),
+            Some(user) => self.keys.ring()?.and_then(|ring| ring.generation_of(user)),
             None => None,
         };
         let filter = Filter::new(&request, has_databases, holder, path.cluster.sql_limits())?;
-        let branch = self.sources.branch()?;
+        let branch = self.branch()?;
         let slot = filter.slot();
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         if request.until_now {
@@ -82,8 +110,8 @@ impl ChangeFeed {
         }
 
         let beginning = match request.start {
-            Some(Start::Position(text)) if !text.is_empty() => {
-                let position = position::decode(&text, &branch, slot.unwrap_or(SlotRange::ALL))?;
+            Some(Start::Position(ref text)) if !text.is_empty() => {
+                let position = position::decode(text, &branch, slot.unwrap_or(SlotRange::ALL))?;
                 Beginning {
                     cursors: position.cursors,
                     since_ms: position.since_ms,
@@ -91,7 +119,7 @@ impl ChangeFeed {
                 }
             }
             Some(Start::SinceMs(since_ms)) => {
-                let log = LogReader::new(path, archivers);
+                let log = LogReader::new(path, &self.archivers);
                 let start = log.start_at(since_ms, is_wanted).await?;
                 Beginning {
                     cursors: start.cursors,
@@ -107,17 +135,8 @@ impl ChangeFeed {
             },
         };
 
-        let delivery = Delivery {
-            batch_size: request.batch_size,
-            until_now: request.until_now,
-        };
         Ok(Subscription::new(
-            &self.sources,
-            filter,
-            branch,
-            beginning,
-            delivery,
-            has_room,
+            self, filter, branch, beginning, &request, has_room,
         ))
     }
 }

@@ -7,27 +7,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cirrus_encryption::Keys;
 use cirrus_platform::retry::Retries;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{LogCursor, LoggedProposal};
-use cirrus_proto::v1::{Change, FollowResponse};
-use cirrus_routing::RequestPath;
+use cirrus_proto::v1::{Change, FollowRequest, FollowResponse};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::feeds::{Feeds, READ_PAUSE, RETRY_PAUSE, recovered, tolerate};
+use super::feeds::{READ_PAUSE, RETRY_PAUSE, recovered, tolerate};
 use super::filter::Filter;
-use super::position;
 use super::shard_feed::Subscriber;
-use super::unsent::{Entries, Ticket, Unsent, memory_bytes};
-use crate::backup::archiver::Archivers;
+use super::unsent::{Entries, Ticket, memory_bytes};
+use super::{ChangeFeed, position};
 use crate::log_reader::LogReader;
 
 const BATCH_CHANGES_MAX: usize = 1000;
@@ -51,49 +48,6 @@ const UNPAID_MAX: Duration = Duration::from_millis(4);
 /// Tells whether the client's connection has room for a large message.
 pub type HasRoom = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// What all subscriptions of a node share.
-pub(super) struct Sources {
-    pub(super) keys: Keys,
-    pub(super) path: RequestPath,
-    pub(super) archivers: Arc<Archivers>,
-    feeds: Feeds,
-    unsent: Arc<Unsent>,
-    subscriptions: AtomicU32,
-}
-
-impl Sources {
-    pub(super) fn new(keys: Keys, path: &RequestPath, archivers: &Arc<Archivers>) -> Arc<Sources> {
-        metrics::describe_gauge!(
-            "cirrus_watchers",
-            "Open watches and other streams of changes, including the streams that live queries \
-             use."
-        );
-        metrics::describe_counter!(
-            "cirrus_watcher_log_reads_total",
-            "Reads of the Raft log or the archive for watchers that have fallen behind."
-        );
-        Arc::new(Sources {
-            keys,
-            path: path.clone(),
-            archivers: archivers.clone(),
-            feeds: Feeds::new(&path.reader),
-            unsent: Default::default(),
-            subscriptions: Default::default(),
-        })
-    }
-
-    /// Returns an id for this cluster's current history, which changes with each recovery. Log
-    /// indexes, and so the positions of streams, are only valid within one history.
-    pub(super) fn branch(&self) -> Result<String, Failure> {
-        let cluster_id = &self.path.cluster.require_info()?.cluster_id;
-        Ok(match self.path.cluster.history_id_and_recoveries()? {
-            // The positions that an earlier version has sent stay valid.
-            (0, recoveries) => format!("{cluster_id:.8}.{recoveries}"),
-            (history_id, recoveries) => format!("{cluster_id:.8}.{recoveries}.{history_id:x}"),
-        })
-    }
-}
-
 /// Where a subscription begins.
 #[derive(Default)]
 pub(super) struct Beginning {
@@ -107,17 +61,9 @@ pub(super) struct Beginning {
     pub(super) begins_at_ms: u64,
 }
 
-/// How a client wants to get its changes.
-pub(super) struct Delivery {
-    /// The maximum number of changes in a message. 0: as many as possible.
-    pub(super) batch_size: u32,
-    /// Whether the stream ends once it has reached the ends of the logs.
-    pub(super) until_now: bool,
-}
-
 /// The state of one stream of changes.
 pub struct Subscription {
-    sources: Arc<Sources>,
+    sources: Arc<ChangeFeed>,
     filter: Filter,
     branch: String,
     since_ms: u64,
@@ -171,17 +117,17 @@ enum Ready {
 
 impl Subscription {
     pub(super) fn new(
-        sources: &Arc<Sources>,
+        sources: &Arc<ChangeFeed>,
         filter: Filter,
         branch: String,
         beginning: Beginning,
-        delivery: Delivery,
+        request: &FollowRequest,
         has_room: HasRoom,
     ) -> Subscription {
         sources.subscriptions.fetch_add(1, Ordering::Relaxed);
         metrics::gauge!("cirrus_watchers").increment(1);
 
-        let batch_size = match delivery.batch_size {
+        let batch_size = match request.batch_size {
             0 => BATCH_CHANGES_MAX,
             requested => BATCH_CHANGES_MAX.min(requested as usize),
         };
@@ -191,7 +137,7 @@ impl Subscription {
             branch,
             since_ms: beginning.since_ms,
             batch_size,
-            until_now: delivery.until_now,
+            until_now: request.until_now,
             has_room,
             begins_at_ms: Some(beginning.begins_at_ms),
             shards: BTreeMap::new(),
