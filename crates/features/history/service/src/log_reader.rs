@@ -81,7 +81,10 @@ impl LogReader {
         // No backup is early enough, but the replicas' logs may reach further back.
         let mut complete_from_ms = 0;
         for cursor in &mut start.cursors {
-            self.rewind_to_log_start(cursor).await?;
+            let log_start = self.log_start(cursor).await?;
+            if log_start.index <= cursor.index {
+                *cursor = log_start;
+            }
             complete_from_ms = cursor.clock_ms.max(complete_from_ms);
         }
         if complete_from_ms > since_ms {
@@ -92,29 +95,24 @@ impl LogReader {
 
     /// Returns the newest backup before a time, or else the oldest one; `None` if there is none.
     async fn backup_near(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
-        let backups = self.path.cluster.backups();
-        let Some(target) = backups.archive() else {
+        let Some(archive) = self.archivers.current_archive().await? else {
             return Ok(None);
         };
-        let archive = self.archivers.archiver(target).checked().await?;
         archive.nearest_manifest(at_ms.saturating_sub(1)).await
     }
 
-    /// Moves a cursor back to where a replica's log begins, unless that is later.
-    async fn rewind_to_log_start(&self, cursor: &mut LogCursor) -> Result<(), Failure> {
+    /// Returns the place at which a replica's log of a cursor's shard begins, with the cursor's
+    /// slots.
+    pub(crate) async fn log_start(&self, cursor: &LogCursor) -> Result<LogCursor, Failure> {
         let answer = self
             .path
             .reader
             .ask_replicas(cursor.shard_id, Kind::LogStart(Blank {}))
             .await?;
-        let log_start = answer.position.unwrap_or_default();
-        if log_start.index <= cursor.index {
-            *cursor = LogCursor {
-                slots: cursor.slots,
-                ..log_start
-            };
-        }
-        Ok(())
+        Ok(LogCursor {
+            slots: cursor.slots,
+            ..answer.position.unwrap_or_default()
+        })
     }
 
     /// Returns the next entries after a cursor; none if there are none yet. May leave out changes
@@ -158,13 +156,13 @@ impl LogReader {
     }
 
     /// Calls `visit` for each command after these cursors, through splits, up to all that are
-    /// acknowledged. May leave out those before `since_ms`. Follows only the shards whose cursors
+    /// acknowledged. May leave out those before `since_ms`. Follows only the shards whose slots
     /// are wanted, and returns their new cursors.
     pub(crate) async fn visit(
         &mut self,
         cursors: Vec<LogCursor>,
         since_ms: u64,
-        is_wanted: impl Fn(&LogCursor) -> bool,
+        has_wanted_slot: impl Fn(SlotRange) -> bool,
         mut visit: impl FnMut(&LoggedCommand<'_>, &LogCursor) -> Result<(), Failure>,
     ) -> Result<Vec<LogCursor>, Failure> {
         let visit_entry = |entry: &LoggedProposal, cursor: &LogCursor| {
@@ -173,7 +171,8 @@ impl LogReader {
             }
             Ok(ControlFlow::Continue(()))
         };
-        self.walk(cursors, since_ms, is_wanted, visit_entry).await
+        self.walk(cursors, since_ms, has_wanted_slot, visit_entry)
+            .await
     }
 
     /// Like [`Self::visit`], but for whole entries. If `visit` breaks, that shard's cursor stays
@@ -182,9 +181,10 @@ impl LogReader {
         &mut self,
         mut cursors: Vec<LogCursor>,
         since_ms: u64,
-        is_wanted: impl Fn(&LogCursor) -> bool,
+        has_wanted_slot: impl Fn(SlotRange) -> bool,
         mut visit: impl FnMut(&LoggedProposal, &LogCursor) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<Vec<LogCursor>, Failure> {
+        let is_wanted = |cursor: &LogCursor| cursor.slots.is_some_and(&has_wanted_slot);
         let mut reached = Vec::new();
         while let Some(mut cursor) = cursors.pop() {
             if !is_wanted(&cursor) {

@@ -329,6 +329,15 @@ impl Archivers {
             .clone()
     }
 
+    /// Opens the cluster's archive; `None` if it has none.
+    pub(crate) async fn current_archive(&self) -> Result<Option<Archive>, Failure> {
+        let backups = self.path.cluster.backups();
+        let Some(target) = backups.archive() else {
+            return Ok(None);
+        };
+        self.archiver(target).checked().await.map(Some)
+    }
+
     /// Returns an archiver's entry in the current catalog.
     pub(super) fn target_of(&self, archiver: &Archiver) -> Option<BackupTarget> {
         self.path

@@ -164,15 +164,13 @@ impl Past {
     /// Returns the cluster's archive.
     pub(crate) async fn archive(&self) -> Result<Archive, Failure> {
         self.path.cluster.check_knows_cluster()?;
-        let backups = self.path.cluster.backups();
-        let Some(target) = backups.archive() else {
-            return Err(Failure::new(
+        self.archivers.current_archive().await?.ok_or_else(|| {
+            Failure::new(
                 Reason::HistoryPurged,
                 "the cluster has no archive, so past data is unavailable; start continuous \
                  backups with `cirrus backup create URL`",
-            ));
-        };
-        self.archivers.archiver(target).checked().await
+            )
+        })
     }
 
     /// Returns the newest backup that precedes these moments of slots, and also the time `until_ms`
@@ -377,11 +375,9 @@ impl Past {
 
     /// Whether a cursor is at a gap in the archive that began after a time.
     async fn is_gap_after(&self, at_ms: u64, cursor: &LogCursor) -> Result<bool, Failure> {
-        let backups = self.path.cluster.backups();
-        let Some(target) = backups.archive() else {
+        let Some(archive) = self.archivers.current_archive().await? else {
             return Ok(false);
         };
-        let archive = self.archivers.archiver(target).checked().await?;
         let end = archive.end().await?.unwrap_or_default();
 
         let before_gap = end.before_gap(cursor.shard_id, cursor.index);

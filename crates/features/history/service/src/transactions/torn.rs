@@ -16,8 +16,7 @@ use bytes::Bytes;
 use cirrus_kv::tables::written_users;
 use cirrus_kv::transactions::FOLLOWED_GAP_MAX_MS;
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{Blank, LogCursor, LoggedProposal, StoredCommit};
+use cirrus_proto::internal::v1::{LogCursor, LoggedProposal, StoredCommit};
 use cirrus_proto::v1::{
     Cause, ListTornTransactions, RecoverResponse, RequestId, SlotRange, TornTransaction,
     TornTransactions,
@@ -110,16 +109,10 @@ impl TornSearch {
         let ends = self.reader.log_ends(|_| true).await?;
         self.past.await_unlocks(|_| true, u64::MAX).await?;
 
+        let mut log = self.past.log_reader();
         let mut starts = Vec::new();
         for end in &ends {
-            let answer = self
-                .reader
-                .ask_replicas(end.shard_id, Kind::LogStart(Blank {}))
-                .await?;
-            starts.push(LogCursor {
-                slots: end.slots,
-                ..answer.position.unwrap_or_default()
-            });
+            starts.push(log.log_start(end).await?);
         }
 
         let mut comparison = Comparison::default();
@@ -134,10 +127,7 @@ impl TornSearch {
             splits.extend(Split::in_entry(entry, cursor.shard_id));
             Ok(ControlFlow::Continue(()))
         };
-        self.past
-            .log_reader()
-            .walk(starts.clone(), 0, |_| true, add)
-            .await?;
+        log.walk(starts.clone(), 0, |_| true, add).await?;
 
         extend_through_splits(&mut starts, splits);
         Ok(comparison.torn(&starts, page))

@@ -122,8 +122,7 @@ impl<'r> ErasureSearch<'r> {
     async fn read_logs(&mut self, past: &Past) -> Result<(), Failure> {
         let slot_moments = by_slots(&self.moments);
         let manifest = past.backup_before(&slot_moments, u64::MAX).await?;
-        let is_wanted =
-            |cursor: &LogCursor| slot_moments.iter().any(|(slot, _)| cursor.follows(*slot));
+        let is_wanted = |slots: SlotRange| slot_moments.iter().any(|(slot, _)| slots.covers(*slot));
         let mut log = past.log_reader();
 
         let add_erasures = |command: &LoggedCommand<'_>, cursor: &LogCursor| {

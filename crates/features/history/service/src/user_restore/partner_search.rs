@@ -356,10 +356,9 @@ impl Window {
         };
 
         let has_shard = self.shard_filter();
-        let is_wanted = |cursor: &LogCursor| cursor.slots.is_some_and(&has_shard);
         self.starts = past
             .log_reader()
-            .walk(self.starts.clone(), after_ms, is_wanted, stop_at_beginning)
+            .walk(self.starts.clone(), after_ms, has_shard, stop_at_beginning)
             .await?;
         self.ends = self.starts.clone();
         Ok(())
@@ -372,9 +371,8 @@ impl Window {
 
         let ring = keys.ring()?;
         let cursors = self.ends.clone();
-        let is_wanted = |cursor: &LogCursor| cursor.slots.is_some_and(&has_shard);
         let add = |command: &LoggedCommand<'_>, _: &LogCursor| self.add(command, ring.as_deref());
-        let ends = past.log_reader().visit(cursors, 0, is_wanted, add).await?;
+        let ends = past.log_reader().visit(cursors, 0, has_shard, add).await?;
 
         self.ends = ends;
         self.has_been_read = true;

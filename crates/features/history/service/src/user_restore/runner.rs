@@ -96,7 +96,6 @@ impl UserRestore {
         let targets = plan.users.iter().map(UserToRestore::target);
         let slots: BTreeSet<u32> = targets.map(|user| SlotRange::of_user(user).first).collect();
         let has_user = |range: SlotRange| slots.range(range.first..=range.last).next().is_some();
-        let is_wanted = |cursor: &LogCursor| cursor.slots.is_some_and(has_user);
 
         let mut restored_to = BTreeMap::new();
         let add = |command: &LoggedCommand<'_>, _: &LogCursor| {
@@ -109,7 +108,7 @@ impl UserRestore {
         };
         let start = self.start_before_restore(restore_id).await?;
         let mut log = self.past.log_reader();
-        log.visit(start.cursors, 0, is_wanted, add).await?;
+        log.visit(start.cursors, 0, has_user, add).await?;
         Ok(restored_to)
     }
 }

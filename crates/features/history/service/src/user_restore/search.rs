@@ -333,10 +333,9 @@ impl UserRestore {
         survey.since_ms = since_ms;
 
         let ring = self.keys.ring()?;
-        let is_wanted = |cursor: &LogCursor| cursor.slots.is_some_and(has_user);
         let add = |command: &LoggedCommand<'_>, _: &LogCursor| survey.add(command, ring.as_deref());
         let mut log = self.past.log_reader();
-        log.visit(start.cursors, since_ms, is_wanted, add).await?;
+        log.visit(start.cursors, since_ms, has_user, add).await?;
         Ok(start.begins_at_ms)
     }
 
@@ -477,10 +476,9 @@ impl UserRestore {
 
     async fn read_logs_of(&self, restore_id: u64) -> Result<(), Failure> {
         let start = self.start_before_restore(restore_id).await?;
-        let has_users = |cursor: &LogCursor| cursor.slots.is_some();
         let ignore = |_: &LoggedCommand<'_>, _: &LogCursor| Ok(());
         let mut log = self.past.log_reader();
-        log.visit(start.cursors, 0, has_users, ignore).await?;
+        log.visit(start.cursors, 0, |_| true, ignore).await?;
         Ok(())
     }
 
