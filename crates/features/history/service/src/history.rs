@@ -15,7 +15,7 @@ use cirrus_routing::RequestPath;
 
 use crate::{
     Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, SecurityRestore,
-    TornSearch, UserRestore,
+    UserRestore,
 };
 
 /// Each read of the past may hold hundreds of megabytes in memory.
@@ -46,7 +46,6 @@ pub struct History {
     pub(crate) past: Arc<Past>,
     pub(crate) user_restore: Arc<UserRestore>,
     pub(crate) recovery: Arc<Recovery>,
-    pub(crate) torn_search: Arc<TornSearch>,
     /// Counts the reads of the past, and the restores of users.
     pub(crate) running_reads: Limiter,
     pub(crate) running_restores: Limiter,
@@ -75,8 +74,7 @@ impl History {
         );
 
         let past = Past::new(keys.clone(), path, &archivers);
-        let quarantine = path.evaluators.quarantine().clone();
-        let user_restore = UserRestore::new(keys.clone(), path, &past, quarantine);
+        let user_restore = UserRestore::new(path, &past);
         let restore_lock =
             RestoreLock::new(&path.cluster, &control.surveyor, editor, &recovery_peers);
         let cluster_restore = ClusterRestore::new(
@@ -91,7 +89,6 @@ impl History {
             backups: Backups::new(stores.clone(), path, &control.surveyor, &archivers),
             changes: ChangeFeed::new(keys.clone(), path, &archivers),
             watchers: Limiter::with_metric("watchers", path.cluster.limits().watchers),
-            torn_search: TornSearch::new(&path.reader, &past),
             running_reads: Limiter::with_metric("reads of the past", READS_OF_THE_PAST_MAX),
             running_restores: Limiter::with_metric("restores", RESTORES_MAX),
             archivers,

@@ -43,5 +43,4 @@ pub use changes::watchers::{MeteredMessage, metered};
 pub use history::{History, SecurityHooks};
 pub use past::Past;
 pub use restore::{ChunkLoader, ClusterRestore, SecurityRestore};
-pub use transactions::torn::TornSearch;
 pub use user_restore::UserRestore;

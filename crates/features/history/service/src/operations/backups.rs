@@ -10,6 +10,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::v1::{self, RestoreRequest, RestoreResponse};
 use tokio::sync::{mpsc, watch};
 
+use crate::transactions::torn;
 use crate::{ClusterRestore, History};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -95,7 +96,6 @@ async fn recover(
     context: &RequestContext,
     request: v1::RecoverRequest,
 ) -> Result<v1::RecoverResponse, Failure> {
-    let torn_search = &history.torn_search;
     let deadline = context.deadline;
     let has_consent = request.accept_data_loss;
     if let Some(page) = &request.list_torn {
@@ -104,14 +104,14 @@ async fn recover(
             return Err(Failure::invalid_field("list_torn", problem));
         }
         return Ok(v1::RecoverResponse {
-            torn: Some(torn_search.list(page, deadline).await),
+            torn: Some(torn::list(&history.past, page, deadline).await),
             ..Default::default()
         });
     }
 
     let mut response = history.recovery.recover(request, deadline).await?;
     if has_consent && (response.was_interrupted || !response.shards.is_empty()) {
-        response.torn = Some(torn_search.find(&response, deadline).await);
+        response.torn = Some(torn::find(&history.past, &response, deadline).await);
     }
     Ok(response)
 }

@@ -57,8 +57,8 @@ fn precedes(manifest: &Manifest, slot: SlotRange, moment: Moment) -> bool {
 
 /// Reads keys, databases and users as they were at a moment.
 pub struct Past {
-    keys: Keys,
-    path: RequestPath,
+    pub(crate) keys: Keys,
+    pub(crate) path: RequestPath,
     archivers: Arc<Archivers>,
 }
 

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,7 +21,6 @@ use cirrus_proto::v1::{
     TornTransactions,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, counted, time_with_ms};
-use cirrus_routing::ReplicaReader;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -43,95 +41,87 @@ const ANSWER_TIME: Duration = Duration::from_secs(2);
 /// A busy shard may purge the beginning of its log before that is read.
 const ATTEMPTS_MAX: usize = 3;
 
-/// Searches the logs after a recovery.
-pub struct TornSearch {
-    reader: Arc<ReplicaReader>,
-    past: Arc<Past>,
+/// Returns the first page of the transactions that a complete recovery has torn.
+pub(crate) async fn find(
+    past: &Past,
+    recovery: &RecoverResponse,
+    deadline: Instant,
+) -> TornTransactions {
+    let Some(lost_since_ms) = first_loss_ms(recovery) else {
+        return TornTransactions::default();
+    };
+    let first_page = ListTornTransactions {
+        lost_since_ms,
+        ..ListTornTransactions::default()
+    };
+    list(past, &first_page, deadline).await
 }
 
-impl TornSearch {
-    /// Creates a search that has not read any log yet.
-    pub fn new(reader: &Arc<ReplicaReader>, past: &Arc<Past>) -> Arc<Self> {
-        Arc::new(TornSearch {
-            reader: reader.clone(),
-            past: past.clone(),
-        })
+/// Returns a page of the torn transactions that the logs show now. Nothing is stored, so the
+/// search can be repeated. If it fails, or the logs do not reach back far enough, the answer
+/// says so.
+pub(crate) async fn list(
+    past: &Past,
+    page: &ListTornTransactions,
+    deadline: Instant,
+) -> TornTransactions {
+    let search_deadline = deadline.checked_sub(ANSWER_TIME).unwrap_or(deadline);
+    let searching = search_with_retries(past, page);
+    let problem = match tokio::time::timeout_at(search_deadline, searching).await {
+        Ok(Ok(torn)) => return torn,
+        Ok(Err(failure)) => failure.message,
+        Err(_) => "comparing the shards' logs timed out".to_owned(),
+    };
+    TornTransactions {
+        problem,
+        lost_since_ms: page.lost_since_ms,
+        ..TornTransactions::default()
     }
+}
 
-    /// Returns the first page of the transactions that a complete recovery has torn.
-    pub async fn find(&self, recovery: &RecoverResponse, deadline: Instant) -> TornTransactions {
-        let Some(lost_since_ms) = first_loss_ms(recovery) else {
-            return TornTransactions::default();
-        };
-        let first_page = ListTornTransactions {
-            lost_since_ms,
-            ..ListTornTransactions::default()
-        };
-        self.list(&first_page, deadline).await
-    }
-
-    /// Returns a page of the torn transactions that the logs show now. Nothing is stored, so the
-    /// search can be repeated. If it fails, or the logs do not reach back far enough, the answer
-    /// says so.
-    pub async fn list(&self, page: &ListTornTransactions, deadline: Instant) -> TornTransactions {
-        let search_deadline = deadline.checked_sub(ANSWER_TIME).unwrap_or(deadline);
-        let searching = self.search_with_retries(page);
-        let problem = match tokio::time::timeout_at(search_deadline, searching).await {
-            Ok(Ok(torn)) => return torn,
-            Ok(Err(failure)) => failure.message,
-            Err(_) => "comparing the shards' logs timed out".to_owned(),
-        };
-        TornTransactions {
-            problem,
-            lost_since_ms: page.lost_since_ms,
-            ..TornTransactions::default()
+/// Begins the search again if a log was purged while it was read.
+async fn search_with_retries(
+    past: &Past,
+    page: &ListTornTransactions,
+) -> Result<TornTransactions, Failure> {
+    for _ in 1..ATTEMPTS_MAX {
+        match search(past, page).await {
+            Err(failure) if failure.reason == Reason::HistoryPurged => {}
+            other => return other,
         }
     }
+    search(past, page).await
+}
 
-    /// Begins the search again if a log was purged while it was read.
-    async fn search_with_retries(
-        &self,
-        page: &ListTornTransactions,
-    ) -> Result<TornTransactions, Failure> {
-        for _ in 1..ATTEMPTS_MAX {
-            match self.search(page).await {
-                Err(failure) if failure.reason == Reason::HistoryPurged => {}
-                other => return other,
-            }
-        }
-        self.search(page).await
+/// Reads all that the data shards' logs still have, and compares the parts of transactions.
+async fn search(past: &Past, page: &ListTornTransactions) -> Result<TornTransactions, Failure> {
+    // Clients write again. Only the transactions with a part before these ends are judged, and
+    // they get time to finish.
+    let ends = past.path.reader.log_ends(|_| true).await?;
+    past.await_unlocks(|_| true, u64::MAX).await?;
+
+    let mut log = past.log_reader();
+    let mut starts = Vec::new();
+    for end in &ends {
+        starts.push(log.log_start(end).await?);
     }
 
-    /// Reads all that the data shards' logs still have, and compares the parts of transactions.
-    async fn search(&self, page: &ListTornTransactions) -> Result<TornTransactions, Failure> {
-        // Clients write again. Only the transactions with a part before these ends are judged, and
-        // they get time to finish.
-        let ends = self.reader.log_ends(|_| true).await?;
-        self.past.await_unlocks(|_| true, u64::MAX).await?;
-
-        let mut log = self.past.log_reader();
-        let mut starts = Vec::new();
-        for end in &ends {
-            starts.push(log.log_start(end).await?);
+    let mut comparison = Comparison::default();
+    let mut splits = Vec::new();
+    let add = |entry: &LoggedProposal, cursor: &LogCursor| {
+        let is_judged = ends
+            .iter()
+            .any(|end| end.shard_id == cursor.shard_id && entry.index <= end.index);
+        for command in entry.commands(cursor.shard_id) {
+            comparison.add(&command, is_judged)?;
         }
+        splits.extend(Split::in_entry(entry, cursor.shard_id));
+        Ok(ControlFlow::Continue(()))
+    };
+    log.walk(starts.clone(), 0, |_| true, add).await?;
 
-        let mut comparison = Comparison::default();
-        let mut splits = Vec::new();
-        let add = |entry: &LoggedProposal, cursor: &LogCursor| {
-            let is_judged = ends
-                .iter()
-                .any(|end| end.shard_id == cursor.shard_id && entry.index <= end.index);
-            for command in entry.commands(cursor.shard_id) {
-                comparison.add(&command, is_judged)?;
-            }
-            splits.extend(Split::in_entry(entry, cursor.shard_id));
-            Ok(ControlFlow::Continue(()))
-        };
-        log.walk(starts.clone(), 0, |_| true, add).await?;
-
-        extend_through_splits(&mut starts, splits);
-        Ok(comparison.torn(&starts, page))
-    }
+    extend_through_splits(&mut starts, splits);
+    Ok(comparison.torn(&starts, page))
 }
 
 /// A split that the search has read in the old shard's log.

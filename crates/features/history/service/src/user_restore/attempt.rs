@@ -155,8 +155,7 @@ impl Attempt<'_> {
         if self.treatment == Treatment::Named || goal.restored.is_empty() {
             return Ok(());
         }
-        let UserRestore { past, keys, .. } = self.service;
-        let search = PartnerSearch::begin(past, keys, self.treatment, &mut goal).await?;
+        let search = PartnerSearch::begin(&self.service.past, self.treatment, &mut goal).await?;
         self.restore_late_partners(search, goal.restored, plan.round)
             .await
     }
@@ -228,8 +227,8 @@ impl Attempt<'_> {
     }
 
     async fn restore_with_partners(&self, mut goal: Goal) -> Result<(), Failure> {
-        let UserRestore { past, keys, .. } = self.service;
-        let mut search = PartnerSearch::begin(past, keys, self.treatment, &mut goal).await?;
+        let mut search =
+            PartnerSearch::begin(&self.service.past, self.treatment, &mut goal).await?;
         let plan = self.plan(&mut search, goal, &self.damages).await?;
         self.send_partners(summary_of(&plan.partners)).await?;
 
@@ -393,8 +392,7 @@ impl Attempt<'_> {
         &self,
         goal: &mut Goal,
     ) -> Result<(PartnerSearch<'_>, Findings), Failure> {
-        let UserRestore { past, keys, .. } = self.service;
-        let mut search = PartnerSearch::begin(past, keys, self.treatment, goal).await?;
+        let mut search = PartnerSearch::begin(&self.service.past, self.treatment, goal).await?;
         let findings = search.find(goal).await?;
         Ok((search, findings))
     }
@@ -466,7 +464,7 @@ impl Attempt<'_> {
         // An erasure that is complete would not delete these names from the catalog again.
         let first_ring = self.first_ring.as_deref();
         let first_counts = counts_of(first_ring, users);
-        let ring = self.service.keys.ring()?;
+        let ring = self.service.past.keys.ring()?;
         let mut planned = Vec::new();
         for user in users {
             if was_erased_since(&first_counts, ring.as_deref(), user) {

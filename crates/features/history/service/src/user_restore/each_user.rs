@@ -176,7 +176,7 @@ impl Attempt<'_> {
     async fn read_group(&self, users: &[UserToRestore]) -> Result<Group, Failure> {
         let service = self.service;
         // The ring is taken before the data is read, so that an erasure in between is noticed.
-        let key_ring = service.keys.ring()?;
+        let key_ring = service.past.keys.ring()?;
         // Only a dry run compares rows, for which it needs the present pages.
         let with_present_pages = self.dry_run;
         let (excerpt, present) = service.read_users(users, with_present_pages).await?;
@@ -335,7 +335,7 @@ impl UserRestore {
         let present_data = present.excerpt.data(&desired.user)?.clone();
         let now_ms = self.path.cluster.now_ms();
         let limits = *self.path.cluster.sql_limits();
-        let quarantine = self.quarantine.clone();
+        let quarantine = self.path.evaluators.quarantine().clone();
         let comparing = threads::spawn_blocking(move || {
             let mut difference = desired.compare(&present_data, now_ms)?.difference;
             desired.compare_rows(&present_data, &mut difference, limits, &quarantine);

@@ -36,7 +36,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_encryption::Keys;
 use cirrus_kv::restoring::USERS_MAX;
 use cirrus_proto::v1::change_search::MadeBy;
 use cirrus_proto::v1::{
@@ -45,7 +44,6 @@ use cirrus_proto::v1::{
     UserRestoreJob, UserToRestore,
 };
 use cirrus_proto::{Failure, Reason};
-use cirrus_quarantine::Quarantine;
 use cirrus_routing::{REQUEST_TIMEOUT, RequestPath};
 use cirrus_sql::DatabaseId;
 use futures::FutureExt as _;
@@ -102,24 +100,16 @@ fn client_has_left() -> Failure {
 
 /// Serves the requests that restore or copy users.
 pub struct UserRestore {
-    pub(crate) path: RequestPath,
+    path: RequestPath,
     past: Arc<Past>,
-    quarantine: Arc<Quarantine>,
 }
 
 impl UserRestore {
     /// Creates the service. A restore begins only when somebody asks for it.
-    pub fn new(
-        keys: Keys,
-        path: &RequestPath,
-        past: &Arc<Past>,
-        quarantine: Arc<Quarantine>,
-    ) -> Arc<Self> {
+    pub fn new(path: &RequestPath, past: &Arc<Past>) -> Arc<Self> {
         Arc::new(UserRestore {
-            keys,
             path: path.clone(),
             past: past.clone(),
-            quarantine,
         })
     }
 
@@ -263,7 +253,7 @@ impl UserRestore {
             can_be_undone: false,
             cordons: None,
             claim: None,
-            first_ring: self.keys.ring()?,
+            first_ring: self.past.keys.ring()?,
             damages: BTreeMap::new(),
         };
 

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_archive::usable_from_ms;
-use cirrus_encryption::{KeyRing, Keys};
+use cirrus_encryption::KeyRing;
 use cirrus_kv::tables::timer_keys::{id_of_record, is_timer_entry, source_name};
 use cirrus_kv::users::DELETION_TIMER;
 use cirrus_proto::change_json::transaction_text;
@@ -85,7 +85,6 @@ pub(super) fn by_slots<'m>(
 /// The search for the partners of one restore. It goes on while the restore runs.
 pub(super) struct PartnerSearch<'a> {
     past: &'a Past,
-    keys: &'a Keys,
     treatment: Treatment,
     window: Window,
     head_start_ms: u64,
@@ -96,20 +95,18 @@ impl<'a> PartnerSearch<'a> {
     /// just the changes with which the search has reckoned.
     pub(super) async fn begin(
         past: &'a Past,
-        keys: &'a Keys,
         treatment: Treatment,
         goal: &mut Goal,
     ) -> Result<PartnerSearch<'a>, Failure> {
         let moments = goal.moments.values().chain(goal.restored.values());
         let after_ms = moments.map(|moment| moment.at_ms).min().unwrap_or(0);
-        let window = Window::open(past, keys, goal, Scope::OwnShards, after_ms).await?;
+        let window = Window::open(past, goal, Scope::OwnShards, after_ms).await?;
 
         for (user, moment) in &mut goal.moments {
             *moment = window.exact_moment(user, *moment)?;
         }
         Ok(PartnerSearch {
             past,
-            keys,
             treatment,
             window,
             head_start_ms: FIRST_HEAD_START_MS,
@@ -118,7 +115,7 @@ impl<'a> PartnerSearch<'a> {
 
     /// Reads what has happened since the last reading. The search is useless if this fails.
     pub(super) async fn catch_up(&mut self) -> Result<(), Failure> {
-        self.window.read_on(self.past, self.keys).await
+        self.window.read_on(self.past).await
     }
 
     /// Returns the partners of a goal's users, as of the last reading.
@@ -145,7 +142,7 @@ impl<'a> PartnerSearch<'a> {
 
             if let Some(scope) = self.wider_scope(&examined) {
                 let after_ms = self.window.after_ms;
-                self.window = Window::open(self.past, self.keys, goal, scope, after_ms).await?;
+                self.window = Window::open(self.past, goal, scope, after_ms).await?;
                 continue;
             }
 
@@ -207,7 +204,7 @@ impl<'a> PartnerSearch<'a> {
             Treatment::Restored => Scope::Everything,
             Treatment::Named => Scope::OwnShards,
         };
-        match Window::open(self.past, self.keys, goal, scope, after_ms).await {
+        match Window::open(self.past, goal, scope, after_ms).await {
             Ok(window) => {
                 self.window = window;
                 Ok(true)
@@ -286,7 +283,6 @@ impl Window {
     /// Reads the logs after a time, or from the oldest backup on if that is later.
     async fn open(
         past: &Past,
-        keys: &Keys,
         goal: &Goal,
         scope: Scope,
         after_ms: u64,
@@ -311,7 +307,7 @@ impl Window {
             timelines: Timelines::default(),
         };
         window.skip_to_beginning(past, &slot_moments).await?;
-        window.read_on(past, keys).await?;
+        window.read_on(past).await?;
         Ok(window)
     }
 
@@ -365,11 +361,11 @@ impl Window {
     }
 
     /// Reads on, up to all parts of the transactions that have committed.
-    async fn read_on(&mut self, past: &Past, keys: &Keys) -> Result<(), Failure> {
+    async fn read_on(&mut self, past: &Past) -> Result<(), Failure> {
         let has_shard = self.shard_filter();
         past.await_unlocks(&has_shard, u64::MAX).await?;
 
-        let ring = keys.ring()?;
+        let ring = past.keys.ring()?;
         let cursors = self.ends.clone();
         let add = |command: &LoggedCommand<'_>, _: &LogCursor| self.add(command, ring.as_deref());
         let ends = past.log_reader().visit(cursors, 0, has_shard, add).await?;

@@ -62,7 +62,7 @@ impl JobWorker for UserRestore {
 impl UserRestore {
     /// Makes the next attempt of a job, unless the job has moved on meanwhile.
     async fn take_over(&self, stalled: &StoredUserRestore) -> Result<(), Failure> {
-        let first_ring = self.keys.ring()?;
+        let first_ring = self.past.keys.ring()?;
         let Some(TakenOver { claim, stored }) =
             Claim::take_over(&self.path.router, stalled).await?
         else {

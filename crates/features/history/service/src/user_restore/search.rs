@@ -332,7 +332,7 @@ impl UserRestore {
         let since_ms = since_ms.unwrap_or(0);
         survey.since_ms = since_ms;
 
-        let ring = self.keys.ring()?;
+        let ring = self.past.keys.ring()?;
         let add = |command: &LoggedCommand<'_>, _: &LogCursor| survey.add(command, ring.as_deref());
         let mut log = self.past.log_reader();
         log.visit(start.cursors, since_ms, has_user, add).await?;
