@@ -98,9 +98,7 @@ impl<'a> PartnerSearch<'a> {
         treatment: Treatment,
         goal: &mut Goal,
     ) -> Result<PartnerSearch<'a>, Failure> {
-        let moments = goal.moments.values().chain(goal.restored.values());
-        let after_ms = moments.map(|moment| moment.at_ms).min().unwrap_or(0);
-        let window = Window::open(past, goal, Scope::OwnShards, after_ms).await?;
+        let window = Window::open(past, goal, Scope::OwnShards, goal.earliest_ms()).await?;
 
         for (user, moment) in &mut goal.moments {
             *moment = window.exact_moment(user, *moment)?;
@@ -413,9 +411,9 @@ impl Window {
     }
 
     fn was_deleted_after(&self, user: &Bytes, moment: Moment) -> bool {
-        self.deletions.get(user).is_some_and(|step| {
-            !moment.includes_commit(step.address, step.at_ms, step.committed_at_ms)
-        })
+        self.deletions
+            .get(user)
+            .is_some_and(|step| !step.is_included_in(moment))
     }
 
     fn needs(&self, transaction_id: u64, users: &BTreeSet<Bytes>) -> bool {

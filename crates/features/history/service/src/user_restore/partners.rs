@@ -36,7 +36,7 @@ pub(super) struct Goal {
 
 impl Goal {
     /// Returns the time of the earliest moment; 0 if there is none.
-    fn earliest_ms(&self) -> u64 {
+    pub(super) fn earliest_ms(&self) -> u64 {
         let moments = self.moments.values().chain(self.restored.values());
         moments.map(|moment| moment.at_ms).min().unwrap_or(0)
     }

@@ -11,8 +11,8 @@ use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{CommandRecord, LogCursor};
 use cirrus_proto::v1::change_search::MadeBy;
 use cirrus_proto::v1::{
-    ChangeAddress, ChangeSearch, Moment, RequestId, RestoreState, SearchResult, SlotRange,
-    SqlDatabase, UserToRestore,
+    ChangeSearch, Moment, RequestId, RestoreState, SearchResult, SlotRange, SqlDatabase,
+    UserToRestore,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
 use cirrus_routing::REQUEST_TIMEOUT;
@@ -22,6 +22,7 @@ use super::UserRestore;
 use super::partner_search::{changed_users, is_deletion_step, is_published_restore};
 use super::procedures::{Involvement, Procedures};
 use super::restore_id::backup_number_of;
+use super::timelines::Position;
 use crate::changes::filter::ProcedurePattern;
 use crate::log_reader::{LogStart, cursors_after};
 
@@ -85,19 +86,11 @@ pub(super) struct Damage {
 /// A change after which a user's damage begins at another moment, or is gone.
 #[derive(Debug)]
 struct Turn {
-    address: ChangeAddress,
-    at_ms: u64,
-    committed_at_ms: u64,
+    position: Position,
     /// What [`Damage::begins_after`] returns from then on.
     begins_after: Option<Moment>,
     /// Whether the change is a step of the user's deletion.
     is_deletion: bool,
-}
-
-impl Turn {
-    fn is_included_in(&self, moment: Moment) -> bool {
-        moment.includes_commit(self.address, self.at_ms, self.committed_at_ms)
-    }
 }
 
 impl Damage {
@@ -112,7 +105,7 @@ impl Damage {
         let included = self
             .turns
             .iter()
-            .take_while(|turn| turn.is_included_in(moment));
+            .take_while(|turn| turn.position.is_included_in(moment));
         let last_turn = included.last()?;
         last_turn.begins_after
     }
@@ -162,8 +155,8 @@ impl Damage {
             return;
         };
         let begins_after = match command.record.restored_to {
-            Some(moment) if moment.before == Some(first.address) => None,
-            Some(moment) if first.is_included_in(moment) => self.as_of(moment),
+            Some(moment) if moment.before == Some(first.position.address) => None,
+            Some(moment) if first.position.is_included_in(moment) => self.as_of(moment),
             _ => first.begins_after,
         };
         self.add_turn(command, begins_after);
@@ -174,9 +167,7 @@ impl Damage {
             return;
         }
         self.turns.push(Turn {
-            address: command.address,
-            at_ms: command.at_ms,
-            committed_at_ms: command.committed_at_ms(),
+            position: Position::of(command),
             begins_after,
             is_deletion: begins_after.is_none() && is_deletion_step(command),
         });

@@ -49,6 +49,10 @@ impl Position {
         }
     }
 
+    pub(super) fn is_included_in(&self, moment: Moment) -> bool {
+        moment.includes_commit(self.address, self.at_ms, self.committed_at_ms)
+    }
+
     pub(super) fn moment_before(&self) -> Moment {
         Moment::exactly_before(self.address, self.at_ms)
     }
@@ -179,10 +183,7 @@ impl Difference {
 impl Timeline {
     /// Returns the number of steps before the first one that is after a moment.
     pub(super) fn step_count_at(&self, moment: Moment) -> usize {
-        let is_included = |step: &&Step| {
-            let position = step.position;
-            moment.includes_commit(position.address, position.at_ms, position.committed_at_ms)
-        };
+        let is_included = |step: &&Step| step.position.is_included_in(moment);
         self.steps.iter().take_while(is_included).count()
     }
 
