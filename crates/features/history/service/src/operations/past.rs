@@ -12,6 +12,7 @@ use cirrus_limiter::Permit;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{self, RestoreUsersRequest, RestoreUsersResponse};
+use futures::FutureExt as _;
 use futures::future::join;
 use prost::Message as _;
 use tokio::sync::mpsc;
@@ -144,8 +145,9 @@ fn start_restore(
             users.close();
         };
 
+        let restoring = restore.restore_users(request, finished).boxed();
         let outcome = tokio::select! {
-            (outcome, ()) = join(restore.restore_users(request, finished), forwarding) => outcome,
+            (outcome, ()) = join(restoring, forwarding) => outcome,
             failure = stopping.wait() => Err(if is_dry_run {
                 failure
             } else {

@@ -30,7 +30,7 @@ impl<'a> Attempt<'a> {
             token: token.into(),
             job: job.into(),
         };
-        attempt.advance(|_| {}).await?;
+        attempt.advance(None, |_| {}).await?;
         Ok(attempt)
     }
 
@@ -69,21 +69,14 @@ impl<'a> Attempt<'a> {
         self.checkpoint().await
     }
 
-    /// Stores a change of the restore under a new token. The cluster stays closed.
+    /// Stores a change of the restore under a new token, and perhaps an event for operators. The
+    /// cluster stays closed.
     pub(super) async fn advance(
         &self,
+        event: Option<String>,
         change: impl FnOnce(&mut StoredRestore),
     ) -> Result<(), Failure> {
-        self.replace_token(new_token(), None, change).await
-    }
-
-    /// Like [`Self::advance`], with an event for operators.
-    pub(super) async fn advance_with_event(
-        &self,
-        event: String,
-        change: impl FnOnce(&mut StoredRestore),
-    ) -> Result<(), Failure> {
-        self.replace_token(new_token(), Some(event), change).await
+        self.replace_token(new_token(), event, change).await
     }
 
     /// Stores how the restore has ended, and opens the cluster.

@@ -97,8 +97,6 @@ pub struct ClusterRestore {
 
 impl ClusterRestore {
     /// Creates the service. A restore's work is done as a job.
-    // Each argument is a part that a restore uses. A struct would only hide the list.
-    #[allow(clippy::too_many_arguments)]
     pub fn new(
         stores: Stores,
         keys: Keys,

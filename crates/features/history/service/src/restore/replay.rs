@@ -200,7 +200,7 @@ impl<'a> Replay<'a> {
             job.torn_transaction_ids = torn_ids.take(TORN_IDS_STORED).collect();
             job.origin = Some(origin);
         };
-        self.attempt.advance(store_cut).await?;
+        self.attempt.advance(None, store_cut).await?;
 
         let loading: Vec<_> = settled
             .into_iter()

@@ -111,7 +111,7 @@ impl ClusterRestore {
             _ => return self.load(attempt).await,
         }
         attempt
-            .advance(|job| job.set_phase(RestorePhase::LoadingChunks))
+            .advance(None, |job| job.set_phase(RestorePhase::LoadingChunks))
             .await?;
         self.load(attempt).await
     }
@@ -151,7 +151,7 @@ impl ClusterRestore {
             self.chunks.load_on_all_nodes(&plan, attempt).await?;
             // The new token keeps a late copy of a chunk from replacing what the log writes.
             attempt
-                .advance(|job| job.set_phase(RestorePhase::ReplayingLogs))
+                .advance(None, |job| job.set_phase(RestorePhase::ReplayingLogs))
                 .await?;
         }
 
@@ -203,6 +203,6 @@ async fn record_failure(attempt: &Attempt<'_>, failure: &Failure) -> Result<(), 
     if has_loaded_nothing {
         attempt.open_cluster(event, fail).await
     } else {
-        attempt.advance_with_event(event, fail).await
+        attempt.advance(Some(event), fail).await
     }
 }

@@ -49,11 +49,10 @@ pub(super) struct Attempt<'a> {
     pub(super) stops_at_partners: bool,
     /// 0 in a dry run.
     pub(super) restore_id: u64,
-    /// Whether the restore's id can be found again in the history.
-    pub(super) can_be_undone: bool,
     /// `None` if the restore has no id.
     pub(super) cordons: Option<Cordons<'a>>,
-    /// `None` if the restore ends with its client.
+    /// `None` if the restore's id cannot be found again in the history. It then cannot be undone,
+    /// and ends with its client.
     pub(super) claim: Option<Claim<'a>>,
     /// The key ring as it was when the attempt began; `None` if the cluster does not encrypt.
     pub(super) first_ring: Option<Arc<KeyRing>>,
@@ -434,7 +433,10 @@ impl Attempt<'_> {
     /// Makes the restore of these users a job, and tells the client how to follow or undo it,
     /// before any of them changes.
     async fn begin_job(&self, users: &[UserToRestore]) -> Result<(), Failure> {
-        if !self.can_be_undone || users.is_empty() {
+        let Some(claim) = &self.claim else {
+            return Ok(());
+        };
+        if users.is_empty() {
             return Ok(());
         }
         // A restore that another one has revoked would fail halfway.
@@ -443,13 +445,13 @@ impl Attempt<'_> {
         }
         let has_incomplete_history = !self.service.has_history_of(self.restore_id).await?;
         self.store_plan(FIRST_ROUND, users).await?;
-        if has_incomplete_history && let Some(claim) = &self.claim {
+        if has_incomplete_history {
             claim.store_incomplete_history().await?;
         }
 
         let response = RestoreUsersResponse {
             restore_id: self.restore_id,
-            is_job: self.claim.is_some(),
+            is_job: true,
             has_incomplete_history,
             ..RestoreUsersResponse::default()
         };

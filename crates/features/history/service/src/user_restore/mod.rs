@@ -126,8 +126,23 @@ impl UserRestore {
         request: RestoreUsersRequest,
         responses: mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<(), Failure> {
-        // The future is large, and would otherwise be compiled again in the caller's crate.
-        self.serve(request, &responses).boxed().await
+        self.path.cluster.check_knows_cluster()?;
+        self.path.cluster.check_not_restoring(None)?;
+        self.check_request(&request)?;
+        let mut attempt = self.first_attempt(&request, &responses).await?;
+
+        let users = tokio::select! {
+            biased;
+            () = responses.closed() => return Err(client_has_left()),
+            users = self.find_users(request, &mut attempt) => users?,
+        };
+        attempt.supervise(attempt.run(users).boxed()).await?;
+
+        // A client that has missed messages must not take the others for all.
+        if responses.is_closed() {
+            return Err(client_has_left());
+        }
+        Ok(())
     }
 
     /// Returns the jobs that are running, and the latest that have ended.
@@ -167,30 +182,6 @@ impl UserRestore {
             )),
             Some(_) => Ok(CancelUserRestoreResponse {}),
         }
-    }
-
-    async fn serve(
-        &self,
-        request: RestoreUsersRequest,
-        responses: &mpsc::Sender<RestoreUsersResponse>,
-    ) -> Result<(), Failure> {
-        self.path.cluster.check_knows_cluster()?;
-        self.path.cluster.check_not_restoring(None)?;
-        self.check_request(&request)?;
-        let mut attempt = self.first_attempt(&request, responses).await?;
-
-        let users = tokio::select! {
-            biased;
-            () = responses.closed() => return Err(client_has_left()),
-            users = self.find_users(request, &mut attempt) => users?,
-        };
-        attempt.supervise(attempt.run(users).boxed()).await?;
-
-        // A client that has missed messages must not take the others for all.
-        if responses.is_closed() {
-            return Err(client_has_left());
-        }
-        Ok(())
     }
 
     /// Returns the users whom a request names, or whom its search finds.
@@ -250,7 +241,6 @@ impl UserRestore {
             treatment: Treatment::of(request.with_partners),
             stops_at_partners: !request.without_partners && !request.dry_run,
             restore_id: 0,
-            can_be_undone: false,
             cordons: None,
             claim: None,
             first_ring: self.past.keys.ring()?,
@@ -260,13 +250,12 @@ impl UserRestore {
         if !request.dry_run {
             let backup_number = self.newest_backup_number(request).await?;
             attempt.restore_id = new_restore_id(backup_number.unwrap_or(0), attempt.treatment);
-            attempt.can_be_undone = backup_number.is_some();
             attempt.cordons = Some(Cordons::new(&self.path.router, attempt.restore_id));
-        }
 
-        // A later attempt finds the restore's changes by its id, as an undo does.
-        if attempt.can_be_undone {
-            attempt.claim = Some(Claim::first(&self.path.router, attempt.restore_id));
+            // A later attempt finds the restore's changes by its id, as an undo does.
+            if backup_number.is_some() {
+                attempt.claim = Some(Claim::first(&self.path.router, attempt.restore_id));
+            }
         }
         Ok(attempt)
     }

@@ -78,7 +78,6 @@ impl UserRestore {
             treatment: Treatment::of(stored.plan.with_partners),
             stops_at_partners: false,
             restore_id,
-            can_be_undone: true,
             cordons: Some(Cordons::new(&self.path.router, restore_id)),
             claim: Some(claim),
             first_ring,
