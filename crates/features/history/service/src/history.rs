@@ -86,7 +86,7 @@ impl History {
         );
 
         Arc::new(History {
-            backups: Backups::new(stores.clone(), path, &control.surveyor, &archivers),
+            backups: Backups::new(path, &control.surveyor, &archivers),
             changes: ChangeFeed::new(keys.clone(), path, &archivers),
             watchers: Limiter::with_metric("watchers", path.cluster.limits().watchers),
             running_reads: Limiter::with_metric("reads of the past", READS_OF_THE_PAST_MAX),
@@ -102,12 +102,7 @@ impl History {
 
     /// Starts the tasks that make backups, and that run restores.
     pub fn start(&self, path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
-        tasks.start(BackupSupervisor::new(
-            path.evaluators.rights().keys().clone(),
-            path,
-            &self.archivers,
-            &self.backups,
-        ));
+        tasks.start(BackupSupervisor::new(path, &self.backups));
         jobs.run(&self.cluster_restore, tasks);
         jobs.run(&self.user_restore, tasks);
         jobs.show(

@@ -13,6 +13,7 @@ use cirrus_proto::internal::v1::{
     ArchiveEnd, ArchivedLogProgress, ArchivingAnswer, ArchivingReport, ArchivingRequest,
     BackupTarget, Base, Command, NoteArchive, ShardArchiving, execute_request,
 };
+use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
 use cirrus_proto::v1::NodeDetails;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
 use cirrus_replication::Shard;
@@ -67,6 +68,7 @@ pub(super) struct ShardNotes {
 pub(crate) struct Archiver {
     pub(super) archive_id: u64,
     pub(super) url: String,
+    pub(super) path: RequestPath,
     stores: Stores,
     archive: OnceCell<Archive>,
     /// The progress of the shards that this node leads.
@@ -95,6 +97,20 @@ impl Archiver {
             .await?;
         archive.check_is(self.archive_id).await?;
         Ok(archive.clone())
+    }
+
+    /// Returns its entry in the current catalog.
+    pub(super) fn target(&self) -> Option<BackupTarget> {
+        let backups = self.path.cluster.backups();
+        let mut targets = backups.targets.iter();
+        targets
+            .find(|target| target.archive_id == self.archive_id)
+            .cloned()
+    }
+
+    /// Returns the time between two rounds of archiving.
+    pub(super) fn interval(&self) -> Duration {
+        Duration::from_millis(self.path.cluster.layout().setting(&ARCHIVE_INTERVAL_MS))
     }
 
     /// Records how a round of a task has ended. A shard that has no leader, or has another one, is
@@ -178,26 +194,14 @@ pub(super) fn is_problem(failure: &Failure) -> bool {
     failure.reason == Reason::ArchiveUnavailable || failure.is_permanent()
 }
 
-/// Stores in a shard that this node leads how much of its log or its base an archive has.
-pub(super) async fn store_progress(
+/// Stores in a shard that this node leads how much of its log or its base an archive has. Without a
+/// note, the shard forgets the archive, and no longer keeps log entries for it.
+pub(super) async fn note_archive(
     shard: &Shard,
     archive_id: u64,
-    progress: Note,
+    note: Option<Note>,
 ) -> Result<(), Failure> {
-    let note = Some(progress);
-    execute_note(shard, NoteArchive { archive_id, note }).await
-}
-
-/// Deletes an archive's progress from a shard that this node leads. The shard then no longer keeps
-/// log entries for that archive.
-pub(super) async fn forget_archive(shard: &Shard, archive_id: u64) -> Result<(), Failure> {
-    // A command without a note means "forget".
-    let note = None;
-    execute_note(shard, NoteArchive { archive_id, note }).await
-}
-
-async fn execute_note(shard: &Shard, note: NoteArchive) -> Result<(), Failure> {
-    let command = Command::own(Kind::NoteArchive(note));
+    let command = Command::own(Kind::NoteArchive(NoteArchive { archive_id, note }));
     shard
         .execute(command, Instant::now() + REQUEST_TIMEOUT)
         .await
@@ -313,6 +317,7 @@ impl Archivers {
         let new = || Archiver {
             archive_id: target.archive_id,
             url: target.url.clone(),
+            path: self.path.clone(),
             stores: self.stores.clone(),
             archive: OnceCell::new(),
             shards: Mutex::default(),
@@ -338,25 +343,10 @@ impl Archivers {
         self.archiver(target).checked().await.map(Some)
     }
 
-    /// Returns an archiver's entry in the current catalog.
-    pub(super) fn target_of(&self, archiver: &Archiver) -> Option<BackupTarget> {
-        self.path
-            .cluster
-            .backups()
-            .targets
-            .iter()
-            .find(|target| target.archive_id == archiver.archive_id)
-            .cloned()
-    }
-
-    pub(super) fn led_shards(&self) -> BTreeMap<u32, Arc<Shard>> {
-        self.path.replication.led_shards()
-    }
-
     /// Describes the progress of the shards that this node leads.
     pub fn describe_archiving(&self, request: ArchivingRequest) -> ArchivingAnswer {
         let archivers = self.archivers.lock().clone();
-        let led_shards = self.led_shards();
+        let led_shards = self.path.replication.led_shards();
 
         let mut reports = Vec::new();
         for archiver in archivers.into_values() {

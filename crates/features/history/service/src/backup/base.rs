@@ -17,11 +17,11 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::settings::BACKUP_MIB_PER_SECOND;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
-use cirrus_routing::{ClusterView, read_page};
+use cirrus_routing::read_page;
 use futures::StreamExt as _;
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, Archivers, ShardNotes, store_progress};
+use super::archiver::{Archiver, ShardNotes, note_archive};
 
 /// A note lists all chunks so far, and each read of the past passes the notes in the log. So a
 /// large base is only noted after this many chunks, which a failover may cause to be copied again.
@@ -107,24 +107,10 @@ fn table_after(table: Table) -> Table {
 
 /// The task that copies the states to one URL.
 pub(super) struct BaseCopy {
-    cluster: Arc<ClusterView>,
-    archivers: Arc<Archivers>,
-    archiver: Arc<Archiver>,
+    pub(super) archiver: Arc<Archiver>,
 }
 
 impl BaseCopy {
-    pub(super) fn new(
-        cluster: &Arc<ClusterView>,
-        archivers: &Arc<Archivers>,
-        archiver: &Arc<Archiver>,
-    ) -> Self {
-        BaseCopy {
-            cluster: cluster.clone(),
-            archivers: archivers.clone(),
-            archiver: archiver.clone(),
-        }
-    }
-
     /// Begins or continues the copy of a shard for the running backup, unless an earlier one will
     /// do.
     async fn copy(&self, target: &BackupTarget, shard: &Arc<Shard>) -> Result<(), Failure> {
@@ -210,7 +196,8 @@ impl BaseCopy {
     }
 
     fn configured_mib_per_second(&self) -> Option<u64> {
-        self.cluster.layout().set_value(BACKUP_MIB_PER_SECOND.name)
+        let layout = self.archiver.path.cluster.layout();
+        layout.set_value(BACKUP_MIB_PER_SECOND.name)
     }
 
     /// Returns how many shards this node copies at the same time.
@@ -230,7 +217,7 @@ impl BaseCopy {
         log: &ArchivedLogProgress,
     ) -> Result<Base, Failure> {
         let head = shard.read_state(ShardHead::load).await?;
-        let start = self.cluster.with_slots(shard.position());
+        let start = self.archiver.path.cluster.with_slots(shard.position());
         // The slots differ if the shard has split since its head was read. A shard that has never
         // split is only told of the erasures of its own users, so it needs no such mark.
         let has_only_own_slots = head
@@ -300,7 +287,8 @@ impl BaseCopy {
     }
 
     async fn note_progress(&self, shard: &Arc<Shard>, base: &Base) -> Result<(), Failure> {
-        store_progress(shard, self.archiver.archive_id, Note::Base(base.clone())).await?;
+        let note = Note::Base(base.clone());
+        note_archive(shard, self.archiver.archive_id, Some(note)).await?;
         if let Some(report) = self.archiver.shards.lock().get_mut(&shard.id()) {
             report.copied_bytes = bytes_of(base);
         }
@@ -321,12 +309,12 @@ impl Task for BaseCopy {
     const CADENCE: Cadence = Cadence::every_ms(100).backoff_ms(600);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let target = match self.archivers.target_of(&self.archiver) {
+        let target = match self.archiver.target() {
             Some(target) if target.running.is_some() => target,
             _ => return Ok(Next::Period),
         };
 
-        let mut shards = self.archivers.led_shards();
+        let mut shards = self.archiver.path.replication.led_shards();
         shards.retain(|_, shard| !self.is_ready(&target, shard));
         let copies: Vec<_> = shards
             .values()

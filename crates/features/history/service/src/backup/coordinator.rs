@@ -11,18 +11,16 @@ use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::{
     ArchivingRequest, BackupTarget, Manifest, RunningBackup, ShardBackup,
 };
-use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
 use cirrus_proto::v1::Backup;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, Archivers, PRUNING, Reports};
-use super::base;
+use super::archiver::{Archiver, PRUNING, Reports};
 use super::coverage::Coverage;
 use super::cut::Cut;
-use super::places;
 use super::requests::{Backups, begin_backup};
+use super::{base, places};
 
 /// The time between two rounds while no backup is running, unless the archive's interval is
 /// shorter.
@@ -52,7 +50,6 @@ impl Reports {
 pub(super) struct Coordinator {
     keys: Keys,
     cluster: Arc<ClusterView>,
-    archivers: Arc<Archivers>,
     archiver: Arc<Archiver>,
     backups: Arc<Backups>,
     coverage: Coverage,
@@ -63,17 +60,10 @@ pub(super) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(super) fn new(
-        keys: Keys,
-        cluster: &Arc<ClusterView>,
-        archivers: &Arc<Archivers>,
-        archiver: &Arc<Archiver>,
-        backups: &Arc<Backups>,
-    ) -> Self {
+    pub(super) fn new(archiver: &Arc<Archiver>, backups: &Arc<Backups>) -> Self {
         Coordinator {
-            keys,
-            cluster: cluster.clone(),
-            archivers: archivers.clone(),
+            keys: archiver.path.evaluators.rights().keys().clone(),
+            cluster: archiver.path.cluster.clone(),
             archiver: archiver.clone(),
             backups: backups.clone(),
             coverage: Coverage::default(),
@@ -99,6 +89,7 @@ impl Coordinator {
             is_completing: false,
         };
         let mut reports = self
+            .backups
             .archivers
             .archiving_reports(target.archive_id, request)
             .await;
@@ -108,6 +99,7 @@ impl Coordinator {
         if target.running.is_some() && reports.parts_of(number).is_some() {
             request.is_completing = true;
             reports = self
+                .backups
                 .archivers
                 .archiving_reports(target.archive_id, request)
                 .await;
@@ -118,7 +110,7 @@ impl Coordinator {
         let end_age_max = if manifest.is_some() {
             Duration::ZERO
         } else {
-            self.archive_interval()
+            self.archiver.interval()
         };
         self.record_coverage(&reports, end_age_max).await?;
 
@@ -176,7 +168,7 @@ impl Coordinator {
     ) -> Result<T, Failure> {
         let mut work = pin!(work);
         loop {
-            let interval = self.archive_interval();
+            let interval = self.archiver.interval();
             let pause = interval.max(QUIET_INTERVAL);
             if let Ok(outcome) = tokio::time::timeout(pause, &mut work).await {
                 return outcome;
@@ -186,6 +178,7 @@ impl Coordinator {
                 is_completing: false,
             };
             let reports = self
+                .backups
                 .archivers
                 .archiving_reports(self.archiver.archive_id, request)
                 .await;
@@ -194,10 +187,6 @@ impl Coordinator {
                 recorded => self.archiver.note_outcome(Self::NAME, recorded),
             }
         }
-    }
-
-    fn archive_interval(&self) -> Duration {
-        Duration::from_millis(self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS))
     }
 
     /// Chooses the moment of the running backup, unless the one from an earlier round still fits.
@@ -220,7 +209,8 @@ impl Coordinator {
         reports: &Reports,
         age_max: Duration,
     ) -> Result<(), Failure> {
-        let Some(catalog) = self.archivers.led_shards().remove(&CATALOG_SHARD) else {
+        let replication = &self.archiver.path.replication;
+        let Some(catalog) = replication.led_shards().remove(&CATALOG_SHARD) else {
             return Err(Failure::new(
                 Reason::NotLeader,
                 "this node no longer leads the catalog (the cluster's metadata); the new leader \
@@ -269,8 +259,7 @@ impl Coordinator {
             .change_backups(Instant::now() + REQUEST_TIMEOUT, move |backups, events| {
                 let unchanged = backups.targets.iter_mut().find(|target| **target == seen);
                 if let Some(target) = unchanged {
-                    let event = begin_backup(target, running, now_ms);
-                    events.push(event);
+                    begin_backup(target, running, now_ms, events);
                 }
                 Ok(())
             })
@@ -376,7 +365,7 @@ impl Task for Coordinator {
     const CADENCE: Cadence = Cadence::every_ms(200);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let target = match self.archivers.target_of(&self.archiver) {
+        let target = match self.archiver.target() {
             Some(target) if self.cluster.leads_catalog() => target,
             _ => {
                 self.reset();
@@ -385,7 +374,7 @@ impl Task for Coordinator {
         };
 
         if target.running.is_some() || Instant::now() >= self.due_at {
-            self.due_at = Instant::now() + QUIET_INTERVAL.min(self.archive_interval());
+            self.due_at = Instant::now() + QUIET_INTERVAL.min(self.archiver.interval());
             let outcome = self.coordinate(&target).await;
             self.archiver.note_outcome(Self::NAME, outcome);
         }

@@ -18,7 +18,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, ShardNotes, store_progress};
+use super::archiver::{Archiver, ShardNotes, note_archive};
 use super::base;
 
 /// A small segment mostly waits for the store's latency.
@@ -153,7 +153,7 @@ impl Round {
             if end.index >= last_index {
                 log.until_ms = until_ms;
             }
-            store_progress(shard, log.archive_id, Note::Log(log)).await?;
+            note_archive(shard, log.archive_id, Some(Note::Log(log))).await?;
 
             if let Some(written) = written {
                 progress.small_segments.add(written);
@@ -302,7 +302,7 @@ impl Round {
             until_ms,
             backups_version,
         };
-        store_progress(shard, archive_id, Note::Log(log)).await?;
+        note_archive(shard, archive_id, Some(Note::Log(log))).await?;
         Ok(log)
     }
 

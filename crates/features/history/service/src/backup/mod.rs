@@ -28,7 +28,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_encryption::Keys;
 use cirrus_kv::archiving;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, log_failure};
 use cirrus_proto::Failure;
@@ -38,7 +37,7 @@ use cirrus_routing::RequestPath;
 use metrics::Unit;
 use tokio::time::Instant;
 
-use self::archiver::{ArchiveKey, Archivers, RETRY_PAUSE, forget_archive};
+use self::archiver::{ArchiveKey, Archivers, RETRY_PAUSE, note_archive};
 use self::base::BaseCopy;
 use self::coordinator::Coordinator;
 use self::requests::Backups;
@@ -50,7 +49,6 @@ const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The task that starts and stops the tasks for each URL as the catalog changes.
 pub struct BackupSupervisor {
-    keys: Keys,
     path: RequestPath,
     archivers: Arc<Archivers>,
     backups: Arc<Backups>,
@@ -61,17 +59,11 @@ pub struct BackupSupervisor {
 
 impl BackupSupervisor {
     /// Creates the task. It does nothing until it is started.
-    pub fn new(
-        keys: Keys,
-        path: &RequestPath,
-        archivers: &Arc<Archivers>,
-        backups: &Arc<Backups>,
-    ) -> Self {
+    pub fn new(path: &RequestPath, backups: &Arc<Backups>) -> Self {
         describe_metrics();
         BackupSupervisor {
-            keys,
             path: path.clone(),
-            archivers: archivers.clone(),
+            archivers: backups.archivers.clone(),
             backups: backups.clone(),
             running: BTreeMap::new(),
             resumption: None,
@@ -80,24 +72,13 @@ impl BackupSupervisor {
     }
 
     fn start_tasks(&self, target: &BackupTarget) -> Tasks {
-        let BackupSupervisor {
-            keys,
-            path,
-            archivers,
-            backups,
-            ..
-        } = self;
         let tasks = Tasks::default();
-        let archiver = archivers.archiver(target);
-        tasks.start(LogArchiving::new(path, archivers, &archiver));
-        tasks.start(BaseCopy::new(&path.cluster, archivers, &archiver));
-        tasks.start(Coordinator::new(
-            keys.clone(),
-            &path.cluster,
-            archivers,
-            &archiver,
-            backups,
-        ));
+        let archiver = self.archivers.archiver(target);
+        tasks.start(LogArchiving::new(&archiver));
+        tasks.start(BaseCopy {
+            archiver: archiver.clone(),
+        });
+        tasks.start(Coordinator::new(&archiver, &self.backups));
         tasks
     }
 
@@ -116,7 +97,7 @@ impl BackupSupervisor {
             // So an archive only counts as removed if the list is newer than one that named it.
             let is_list_newer = backups.version > log.backups_version;
             if is_list_newer && !is_used {
-                forget_archive(shard, log.archive_id).await?;
+                note_archive(shard, log.archive_id, None).await?;
             }
         }
         Ok(())
@@ -166,7 +147,6 @@ impl BackupSupervisor {
             let tasks = Tasks::default();
             tasks.start(Resumption {
                 cluster: self.path.cluster.clone(),
-                archivers: self.archivers.clone(),
                 backups: self.backups.clone(),
             });
             self.resumption = Some(tasks);
@@ -229,7 +209,7 @@ impl Task for BackupSupervisor {
 
         if Instant::now() >= self.forgets_at {
             self.forgets_at = Instant::now() + FORGET_INTERVAL;
-            for shard in self.archivers.led_shards().into_values() {
+            for shard in self.path.replication.led_shards().into_values() {
                 if let Err(failure) = self.forget_unused(&shard).await {
                     log_failure(shard.id(), "forgetting an archive", &failure);
                 }

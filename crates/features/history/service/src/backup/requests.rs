@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_archive::{Archive, Stores, normal_url};
+use cirrus_archive::{Archive, normal_url};
 use cirrus_control_plane::Surveyor;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
@@ -43,12 +43,13 @@ pub(crate) fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Reason::ChangeRefused, text)
 }
 
-/// Makes the target's next backup the running one, and returns the event.
+/// Makes the target's next backup the running one, and adds the event.
 pub(super) fn begin_backup(
     target: &mut BackupTarget,
     running: RunningBackup,
     now_ms: u64,
-) -> String {
+    events: &mut Vec<String>,
+) {
     target.last_number = target.last_number.saturating_add(1);
     target.last_begun_at_ms = now_ms;
     target.running = Some(running);
@@ -57,10 +58,10 @@ pub(super) fn begin_backup(
     } else {
         ""
     };
-    format!(
+    events.push(format!(
         "backup {} to {} has begun{cause}",
         target.last_number, target.url
-    )
+    ));
 }
 
 /// Returns whether a URL is or becomes the cluster's archive. The first one that an operator names
@@ -197,10 +198,9 @@ fn target_status(target: BackupTarget, reports: Reports) -> BackupTargetStatus {
 
 /// Serves operators' requests about backups, and changes the catalog's record of them.
 pub struct Backups {
-    stores: Stores,
     path: RequestPath,
     surveyor: Arc<Surveyor>,
-    archivers: Arc<Archivers>,
+    pub(super) archivers: Arc<Archivers>,
     /// Limits how many new places for backups are being read.
     claims: Arc<Semaphore>,
 }
@@ -208,13 +208,11 @@ pub struct Backups {
 impl Backups {
     /// Creates the service. The tasks of the supervisor write the files.
     pub fn new(
-        stores: Stores,
         path: &RequestPath,
         surveyor: &Arc<Surveyor>,
         archivers: &Arc<Archivers>,
     ) -> Arc<Self> {
         Arc::new(Backups {
-            stores,
             path: path.clone(),
             surveyor: surveyor.clone(),
             archivers: archivers.clone(),
@@ -268,8 +266,7 @@ impl Backups {
             if !was_running {
                 // The place may have backups that the record does not know of.
                 target.last_number = target.last_number.max(claim.last_number);
-                let event = begin_backup(&mut target, requested, now_ms);
-                events.push(event);
+                begin_backup(&mut target, requested, now_ms, events);
             }
 
             let response = CreateBackupResponse {
@@ -340,7 +337,7 @@ impl Backups {
     /// cluster's marker already. Refuses a URL with the marker of another cluster or history.
     /// Unless `may_be_emptied`, also refuses a URL that is a backup target but has lost its marker.
     pub(super) async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<Claim, Failure> {
-        let archive = self.stores.open(url).await?;
+        let archive = self.archivers.stores.open(url).await?;
         let cluster_id = self.path.cluster.require_info()?.cluster_id.clone();
         let (history_id, recoveries) = self.path.cluster.history_id_and_recoveries()?;
         let mut marker = ArchiveMarker {

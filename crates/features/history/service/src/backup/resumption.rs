@@ -8,13 +8,11 @@ use cirrus_proto::internal::v1::{BackupTarget, RunningBackup};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
-use super::archiver::Archivers;
 use super::requests::{Backups, begin_backup, make_archive, take_target};
 
 /// The task that runs while the catalog names an interrupted archive.
 pub(super) struct Resumption {
     pub(super) cluster: Arc<ClusterView>,
-    pub(super) archivers: Arc<Archivers>,
     pub(super) backups: Arc<Backups>,
 }
 
@@ -22,7 +20,7 @@ impl Resumption {
     /// Returns the first of an archive's successors that no earlier recovery has used.
     async fn next_url(&self, interrupted: &BackupTarget) -> Result<String, Failure> {
         let recoveries = self.cluster.layout().recoveries();
-        let archive = self.archivers.stores.open(&interrupted.url).await?;
+        let archive = self.backups.archivers.stores.open(&interrupted.url).await?;
         // Otherwise, a node whose share is not mounted would fill its own disk.
         archive.check_is(interrupted.archive_id).await?;
 
@@ -56,8 +54,7 @@ impl Resumption {
                 make_archive(backups, &mut target);
                 target.last_number = target.last_number.max(claim.last_number);
 
-                let event = begin_backup(&mut target, first_backup, now_ms);
-                events.push(event);
+                begin_backup(&mut target, first_backup, now_ms, events);
                 backups.targets.push(target);
                 Ok(())
             })
@@ -82,7 +79,10 @@ impl Task for Resumption {
 
     fn report(&mut self, failure: Option<&Failure>, _has_changed: bool) {
         let problem = failure.map(|failure| failure.message.clone());
-        let earlier = std::mem::replace(&mut *self.archivers.resumption_problem.lock(), problem);
+        let earlier = std::mem::replace(
+            &mut *self.backups.archivers.resumption_problem.lock(),
+            problem,
+        );
         if let Some(failure) = failure
             && earlier.is_none()
         {

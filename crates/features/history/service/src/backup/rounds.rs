@@ -8,14 +8,12 @@ use std::time::Duration;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::BackupTarget;
-use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
 use cirrus_replication::Shard;
-use cirrus_routing::RequestPath;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, Archivers, RETRY_PAUSE, is_problem};
+use super::archiver::{Archiver, RETRY_PAUSE, is_problem};
 use super::log::{Permits, Round, ShardProgress};
 
 /// The rounds of one shard during one term. Dropping this stops them.
@@ -77,22 +75,14 @@ impl ShardRounds {
 
 /// The task that writes the log to one URL.
 pub(super) struct LogArchiving {
-    path: RequestPath,
-    archivers: Arc<Archivers>,
     archiver: Arc<Archiver>,
     permits: Arc<Permits>,
     states: BTreeMap<u32, ShardRounds>,
 }
 
 impl LogArchiving {
-    pub(super) fn new(
-        path: &RequestPath,
-        archivers: &Arc<Archivers>,
-        archiver: &Arc<Archiver>,
-    ) -> Self {
+    pub(super) fn new(archiver: &Arc<Archiver>) -> Self {
         LogArchiving {
-            path: path.clone(),
-            archivers: archivers.clone(),
             archiver: archiver.clone(),
             permits: Arc::default(),
             states: BTreeMap::new(),
@@ -149,8 +139,8 @@ impl Task for LogArchiving {
     const CADENCE: Cadence = Cadence::every_ms(100);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let backups = self.path.cluster.backups();
-        let shards = self.archivers.led_shards();
+        let backups = self.archiver.path.cluster.backups();
+        let shards = self.archiver.path.replication.led_shards();
         let target = backups
             .targets
             .iter()
@@ -162,7 +152,7 @@ impl Task for LogArchiving {
         self.note_ended_rounds();
 
         let round = Arc::new(Round {
-            path: self.path.clone(),
+            path: self.archiver.path.clone(),
             archiver: self.archiver.clone(),
             permits: self.permits.clone(),
             target: target.clone(),
@@ -170,8 +160,7 @@ impl Task for LogArchiving {
             archive: OnceCell::new(),
         });
         let awaited = std::mem::take(&mut *self.archiver.awaited.lock());
-        let interval =
-            Duration::from_millis(self.path.cluster.layout().setting(&ARCHIVE_INTERVAL_MS));
+        let interval = self.archiver.interval();
 
         // Both maps have the same shards, in the same order.
         for (shard, rounds) in shards.values().zip(self.states.values_mut()) {
