@@ -90,27 +90,19 @@ impl Stores {
     /// malformed.
     pub async fn open(&self, url: &str) -> Result<Archive, Failure> {
         let url: Arc<str> = location::normal_url(url)?.into();
-        if let Some(store) = self.0.clone() {
-            return Ok(Archive {
-                root: Path::from(&*url),
-                url,
+        let Location { store, root } = match self.0.clone() {
+            Some(store) => Location {
                 store,
-                is_directory: false,
-                retry: NO_RETRIES,
-                permits: &PERMITS,
-                has_seen_marker: Arc::default(),
-                hedging: Arc::default(),
-                end_written_at: Arc::default(),
-            });
-        }
-
-        let opening = threads::spawn_blocking({
-            let url = url.clone();
-            move || location::open(&url)
-        });
-        let Location { store, root } = opening.await.map_err(Failure::internal)??;
+                root: Path::from(&*url),
+            },
+            None => {
+                let url = url.clone();
+                let opening = threads::spawn_blocking(move || location::open(&url));
+                opening.await.map_err(Failure::internal)??
+            }
+        };
         Ok(Archive {
-            is_directory: url.starts_with('/'),
+            is_directory: self.0.is_none() && url.starts_with('/'),
             url,
             store,
             root,
