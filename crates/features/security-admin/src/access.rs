@@ -7,7 +7,7 @@ use cirrus_auth::{Action, Policy, Resource, changes, password};
 use cirrus_gateway::Records;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Caller, StoredAccess, StoredSecrets};
+use cirrus_proto::internal::v1::{Caller, RequireCatalog, StoredAccess, StoredSecrets};
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{ChangeAccessResponse, SetAccount};
 use cirrus_routing::RequestPath;
@@ -75,16 +75,20 @@ impl AccessControl {
             Policy::new(access.clone()).map(drop)
         };
         let ((), index) = self.records.change_record(deadline, apply).await?;
-        self.nodes.put_into_force(index, deadline).await?;
+        self.put_into_force(index, deadline).await?;
         Ok(ChangeAccessResponse {
             enforced: rights.policy().is_enforced(),
         })
     }
 
-    /// Returns once every shard enforces the rights that a release has stored at this index of the
-    /// catalog. Fails with OUTCOME_UNKNOWN.
+    /// Returns once every shard enforces the rights that the catalog has at this index or later.
+    /// Fails with OUTCOME_UNKNOWN.
     pub async fn put_into_force(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
-        self.nodes.put_into_force(index, deadline).await
+        let requirement = RequireCatalog {
+            catalog_index: index,
+            ..Default::default()
+        };
+        self.nodes.require_everywhere(requirement, deadline).await
     }
 
     /// Adds the roles and accounts of a backup.
@@ -105,7 +109,7 @@ impl AccessControl {
             Ok(())
         };
         let ((), index) = self.records.change_record(deadline, merge).await?;
-        self.nodes.put_into_force(index, deadline).await
+        self.put_into_force(index, deadline).await
     }
 
     /// Creates the account `admin` unless there is an administrator.
@@ -152,6 +156,6 @@ impl AccessControl {
             Ok(())
         };
         let ((), index) = self.records.change_record(deadline, void).await?;
-        self.nodes.put_into_force(index, deadline).await
+        self.put_into_force(index, deadline).await
     }
 }

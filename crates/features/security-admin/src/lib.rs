@@ -8,7 +8,7 @@
 //! ```text
 //! Certificates ─► AccessControl ─┐                    ┌─► SecurityState   this node's certificate and key ring
 //! Erasure ─► KeyRings ───────────┼─► SecurityPeers ───┼─► KeyRegistry ─► Records, in cirrus-gateway
-//! UsageReporter, KeyRingKeeper ──┘   asks all nodes   └─► UsageMeter
+//! KeyRingKeeper ─────────────────┘   asks all nodes   └─► UsageMeter
 //! ```
 //!
 //! [`Security`] builds these parts. `cluster_keys` and `ring_file` hold the key ring's file and the
@@ -47,4 +47,3 @@ pub use peers::SecurityPeers;
 pub use rotation::KeyRings;
 pub use security::Security;
 pub use state::SecurityState;
-pub use usage::UsageReporter;

@@ -13,7 +13,7 @@ use cirrus_proto::internal::v1::{
     RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, WrappedKeyRing,
     execute_request,
 };
-use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
+use cirrus_proto::v1::{GetSecurityStatusResponse, NodeSecurity};
 use cirrus_routing::{Answers, REQUEST_TIMEOUT, RequestPath};
 use tokio::time::Instant;
 
@@ -26,11 +26,11 @@ use crate::usage_meter::UsageMeter;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(50);
 /// The time that is left for the answer after waiting for the nodes.
-const ANSWER_MARGIN: Duration = Duration::from_millis(500);
+pub(crate) const ANSWER_MARGIN: Duration = Duration::from_millis(500);
 
 /// Both ends of the requests about security between nodes.
 pub struct SecurityPeers {
-    path: RequestPath,
+    pub(crate) path: RequestPath,
     records: Arc<Records>,
     state: Arc<SecurityState>,
     meter: Arc<UsageMeter>,
@@ -54,25 +54,9 @@ impl SecurityPeers {
         })
     }
 
-    /// Makes every shard enforce the rights that the catalog has at `index` or later, and waits
-    /// until the nodes that answer enforce them, too.
-    pub(crate) async fn put_into_force(
-        &self,
-        index: u64,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        self.require_everywhere(
-            RequireCatalog {
-                catalog_index: index,
-                ..Default::default()
-            },
-            deadline,
-        )
-        .await
-    }
-
-    /// Like [`Self::put_into_force`], but the caller supplies the command that makes a shard
-    /// require a catalog index. It may also carry erasures.
+    /// Makes every shard enforce the rights that the catalog has at the requirement's index or
+    /// later, and waits until the nodes that answer enforce them, too. The requirement may also
+    /// carry erasures.
     pub(crate) async fn require_everywhere(
         &self,
         requirement: RequireCatalog,
@@ -222,17 +206,5 @@ impl SecurityPeers {
             nodes,
             abandoned_keys: self.registry.abandoned_keys(&encryption),
         })
-    }
-
-    /// Returns each node's certificate and key ring.
-    ///
-    /// # Errors
-    /// INTERNAL if the catalog is unreadable.
-    pub async fn get_security_status(
-        &self,
-        _: GetSecurityStatusRequest,
-        deadline: Instant,
-    ) -> Result<GetSecurityStatusResponse, Failure> {
-        self.status_when(0, deadline, |_| true).await
     }
 }

@@ -10,8 +10,7 @@ use cirrus_gateway::Records;
 use cirrus_proto::internal::v1::{RequireCatalog, StoredClusterKey, StoredEncryption};
 use cirrus_proto::v1::{
     ConfirmSavedKeyRequest, ConfirmSavedKeyResponse, ForgetClusterKeyRequest,
-    ForgetClusterKeyResponse, GetSecurityStatusResponse, RotateClusterKeysRequest,
-    RotateClusterKeysResponse,
+    ForgetClusterKeyResponse, GetSecurityStatusResponse, RotateClusterKeysResponse,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::REQUEST_TIMEOUT;
@@ -216,11 +215,7 @@ impl KeyRings {
     ///
     /// # Errors
     /// CHANGE_REFUSED if the cluster does not encrypt; those of a catalog command.
-    pub async fn rotate_cluster_keys(
-        &self,
-        _: RotateClusterKeysRequest,
-        _: Instant,
-    ) -> Result<RotateClusterKeysResponse, Failure> {
+    pub async fn rotate_cluster_keys(&self) -> Result<RotateClusterKeysResponse, Failure> {
         self.key_ring()?;
         Ok(RotateClusterKeysResponse {
             // A new version without any erasure is enough to make each node replace its key.

@@ -21,7 +21,6 @@ use crate::ring_backup::RingBackup;
 use crate::ring_file::RingFile;
 use crate::rotation::KeyRings;
 use crate::state::SecurityState;
-use crate::usage::UsageReporter;
 use crate::usage_meter::{Measuring, UsageMeter};
 
 /// A node's security. It only holds the parts, and none of them depends on it.
@@ -31,10 +30,9 @@ pub struct Security {
     records: Arc<Records>,
     peers: Arc<SecurityPeers>,
     access: Arc<AccessControl>,
-    certificates: Arc<Certificates>,
+    pub(crate) certificates: Arc<Certificates>,
     key_rings: Arc<KeyRings>,
     erasure: Arc<Erasure>,
-    usage: Arc<UsageReporter>,
     meter: Arc<UsageMeter>,
     /// Set until it is started, if the node encrypts.
     keeper: Mutex<Option<KeyRingKeeper>>,
@@ -58,7 +56,6 @@ impl Security {
         let certificates = Certificates::new(config, path, &records, &peers, &access, &state);
         let key_rings = KeyRings::new(&path.evaluators, &records, &peers, &registry);
         let erasure = Erasure::new(path, &records, &key_rings, timers);
-        let usage = UsageReporter::new(path, &peers);
         let keeper = config.encryption.clone().map(|(keys, ring_path)| {
             let file = RingFile::new(
                 keys,
@@ -78,7 +75,6 @@ impl Security {
             certificates,
             key_rings,
             erasure,
-            usage,
             meter,
             keeper: Mutex::new(keeper),
         })
@@ -123,12 +119,6 @@ impl Security {
         &self.access
     }
 
-    /// Returns the part that issues invitations and certificates.
-    #[inline]
-    pub fn certificates(&self) -> &Arc<Certificates> {
-        &self.certificates
-    }
-
     /// Returns the part that rotates the cluster keys.
     #[inline]
     pub fn key_rings(&self) -> &Arc<KeyRings> {
@@ -139,11 +129,5 @@ impl Security {
     #[inline]
     pub fn erasure(&self) -> &Arc<Erasure> {
         &self.erasure
-    }
-
-    /// Returns the part that reports what users take.
-    #[inline]
-    pub fn usage(&self) -> &Arc<UsageReporter> {
-        &self.usage
     }
 }

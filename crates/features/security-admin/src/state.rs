@@ -90,7 +90,7 @@ impl SecurityState {
     /// Returns when a credential is checked next. A cluster that is being created should not wait
     /// for a whole period at each step.
     pub(crate) fn next_check(&self) -> Next {
-        if self.security_not_ready().is_some() {
+        if self.not_ready().is_some() {
             Next::After(FILE_CHECKS.period() / 10)
         } else {
             Next::Period
@@ -185,23 +185,6 @@ impl SecurityState {
     pub fn set_jwt_keys_problem(&self, problem: Option<JwtKeysProblem>) {
         *self.jwt_keys_problem.lock() = problem;
     }
-
-    /// Returns the reason why security keeps the node from serving clients; `None` if it is ready.
-    pub(crate) fn security_not_ready(&self) -> Option<String> {
-        let rights = self.path.evaluators.rights();
-        if let Err(failure) = rights.keys().ring() {
-            let problem = self.problems.lock()[Credential::KeyRing as usize].clone();
-            return Some(if problem.is_empty() {
-                failure.message
-            } else {
-                format!("{}: {problem}", failure.message)
-            });
-        }
-        if self.config.needs_tls && !rights.policy().is_enforced() {
-            return Some("waiting for the cluster's roles".to_owned());
-        }
-        None
-    }
 }
 
 impl HealthSource for SecurityState {
@@ -268,11 +251,23 @@ impl HealthSource for SecurityState {
         }
         Some(Fault {
             condition: Condition::KeysUnavailable,
-            reason: self.security_not_ready()?,
+            reason: self.not_ready()?,
         })
     }
 
     fn not_ready(&self) -> Option<String> {
-        self.security_not_ready()
+        let rights = self.path.evaluators.rights();
+        if let Err(failure) = rights.keys().ring() {
+            let problem = self.problems.lock()[Credential::KeyRing as usize].clone();
+            return Some(if problem.is_empty() {
+                failure.message
+            } else {
+                format!("{}: {problem}", failure.message)
+            });
+        }
+        if self.config.needs_tls && !rights.policy().is_enforced() {
+            return Some("waiting for the cluster's roles".to_owned());
+        }
+        None
     }
 }

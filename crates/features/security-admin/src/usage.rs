@@ -1,35 +1,16 @@
 //! Collects users' resource usage from all nodes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::v1::{GetUsageRequest, GetUsageResponse, Usage};
-use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
-use crate::peers::SecurityPeers;
+use crate::peers::{ANSWER_MARGIN, SecurityPeers};
 use crate::usage_meter::{add, top};
 
-/// The time that is left for the answer after waiting for the nodes.
-const ANSWER_MARGIN: Duration = Duration::from_millis(500);
-
-/// Serves the requests for usage.
-pub struct UsageReporter {
-    path: RequestPath,
-    nodes: Arc<SecurityPeers>,
-}
-
-impl UsageReporter {
-    pub(crate) fn new(path: &RequestPath, nodes: &Arc<SecurityPeers>) -> Arc<Self> {
-        Arc::new(UsageReporter {
-            path: path.clone(),
-            nodes: nodes.clone(),
-        })
-    }
-
+impl SecurityPeers {
     /// Returns the resource usage and the quota of one user or, if the request names none, of the
     /// largest and the busiest users.
     ///
@@ -43,7 +24,6 @@ impl UsageReporter {
         self.path.cluster.check_knows_cluster()?;
         self.path.cluster.check_not_restoring(None)?;
         let answers = self
-            .nodes
             .ask_security(Question::Usage(request.clone()), deadline - ANSWER_MARGIN)
             .await;
 

@@ -59,7 +59,7 @@ cirrus_gateway::handlers! {
         };
     v1::GetUsageRequest => one, Need::RightToLook(Action::Cluster),
         |_, context, request| {
-            service.security.usage().get_usage(request, context.deadline).await
+            service.security.peers().get_usage(request, context.deadline).await
         };
 }
 

@@ -11,14 +11,14 @@ cirrus_gateway::handlers! {
     for security: Security;
 
     v1::GetSecurityStatusRequest => one, Need::LocalRightToLook(Action::Cluster),
-        |_, context, request| {
-            security.peers().get_security_status(request, context.deadline).await
+        |_, context, _| {
+            security.peers().status_when(0, context.deadline, |_| true).await
         };
     v1::InviteNodeRequest => one, Need::Right(Action::Access),
         |gateway, context, request| {
             let description = format!("invite node {}", request.node_id);
             note(&gateway.authorizer, &context.caller, &description)?;
-            security.certificates().invite_node(request, context.deadline).await
+            security.certificates.invite_node(request, context.deadline).await
         };
     v1::EnrollRequest => one, Need::Nothing,
         |gateway, context, request| {
@@ -26,7 +26,7 @@ cirrus_gateway::handlers! {
                 let problem = "a node cannot enroll through the public port; use the gRPC port";
                 return Err(Failure::new(Reason::PermissionDenied, problem));
             }
-            let certificates = security.certificates();
+            let certificates = &security.certificates;
             let enrolled = certificates.enroll(request, context.deadline).await;
             let (node_id, issued) = enrolled.inspect_err(|failure: &Failure| {
                 gateway.authorizer.rights().note_refused(&context.caller, context.method, failure)
@@ -38,17 +38,15 @@ cirrus_gateway::handlers! {
         |gateway, context, request| {
             let description = format!("a certificate for {}", request.account);
             note(&gateway.authorizer, &context.caller, &description)?;
-            let issued = security.certificates().issue_certificate(request)?;
+            let issued = security.certificates.issue_certificate(request)?;
             Ok(v1::IssueCertificateResponse { certificate: Some(issued) })
         };
     v1::RotateAuthorityRequest => one, Need::Right(Action::Access),
         |_, context, request| {
-            security.certificates().rotate_authority(request, context.deadline).await
+            security.certificates.rotate_authority(request, context.deadline).await
         };
     v1::RotateClusterKeysRequest => one, Need::Right(Action::Access),
-        |_, context, request| {
-            security.key_rings().rotate_cluster_keys(request, context.deadline).await
-        };
+        |_, _, _| security.key_rings().rotate_cluster_keys().await;
     v1::ConfirmSavedKeyRequest => one, Need::Right(Action::Access),
         |_, context, request| {
             security.key_rings().confirm_saved_key(request, context.deadline).await
