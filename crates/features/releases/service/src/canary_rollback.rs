@@ -12,14 +12,7 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The task that tells the catalog of failing canaries.
 pub(crate) struct CanaryRollback {
-    path: RequestPath,
-}
-
-impl CanaryRollback {
-    /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(path: &RequestPath) -> Self {
-        CanaryRollback { path: path.clone() }
-    }
+    pub(crate) path: RequestPath,
 }
 
 impl Task for CanaryRollback {

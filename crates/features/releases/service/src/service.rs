@@ -182,7 +182,9 @@ impl Releases {
     /// Starts the tasks that run shadows, and that roll back failing canaries.
     pub fn start(&self, tasks: &Tasks) {
         self.shadows.start(tasks, self.path.cluster.now_ms());
-        tasks.start(CanaryRollback::new(&self.path));
+        tasks.start(CanaryRollback {
+            path: self.path.clone(),
+        });
     }
 
     /// Registers the methods about projects, and the one that tests a library.
