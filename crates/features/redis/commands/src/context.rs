@@ -236,13 +236,13 @@ impl Context<'_, '_> {
     fn check_memory(&self) -> Result<()> {
         let written_bytes = self.transaction.write_set_memory_bytes();
         let bytes = self.work_spent().saturating_add(written_bytes);
-        if bytes > self.work_max {
-            let field = "the command's memory (limits.redis_memory_bytes)";
-            return Err(
-                Failure::too_large(Reason::ResultTooLarge, field, bytes, self.work_max).into(),
-            );
-        }
-        Ok(())
+        let field = "the command's memory (limits.redis_memory_bytes)";
+        Ok(Failure::check_size(
+            Reason::ResultTooLarge,
+            field,
+            bytes,
+            self.work_max,
+        )?)
     }
 
     pub(crate) fn work_spent(&self) -> usize {
@@ -271,10 +271,12 @@ impl Context<'_, '_> {
     /// Fails if a value or an element is too large to store. The failure calls it `field`.
     pub(crate) fn check_size(&self, field: &str, bytes: usize) -> Result<()> {
         let limit = self.transaction.limits().value_bytes;
-        if bytes > limit {
-            return Err(Failure::too_large(Reason::ValueTooLarge, field, bytes, limit).into());
-        }
-        Ok(())
+        Ok(Failure::check_size(
+            Reason::ValueTooLarge,
+            field,
+            bytes,
+            limit,
+        )?)
     }
 
     /// A stable sort that can be stopped. It sorts ever longer runs, in which the standard library

@@ -456,17 +456,15 @@ impl UnitRun<'_> {
         let mut message_bytes = 2 * self.run.reply_bytes;
         let mut result = self.run_commands(context, |context, reply| {
             // Encoding cannot be stopped, so it only begins if the strings fit.
-            let limits = context.transaction.limits();
-            check_reply_bytes(reply_bytes + reply.bulk_bytes(), limits)?;
+            let limit = context.transaction.limits().call_reply_bytes;
+            let bytes_min = reply_bytes + reply.bulk_bytes();
+            Failure::check_size(Reason::ResultTooLarge, "reply", bytes_min, limit)?;
             let encoded = reply.to_bytes(resp3);
             reply_bytes += encoded.len();
             message_bytes += 1 + prost::length_delimiter_len(encoded.len()) + encoded.len();
             replies.push(encoded);
-            check_reply_bytes(reply_bytes, limits)?;
-            Ok(check_response_bytes(
-                message_bytes,
-                limits.call_reply_bytes,
-            )?)
+            Failure::check_size(Reason::ResultTooLarge, "reply", reply_bytes, limit)?;
+            Ok(check_response_bytes(message_bytes, limit)?)
         })?;
         result.replies = replies;
         Ok(result)
@@ -677,14 +675,6 @@ fn script_id(spec: &Spec, words: &[Bytes]) -> Option<Vec<u8>> {
         "script|load" | "function|load" => Some(sha1_hex(words.last()?).into_bytes()),
         _ => Some(words.get(1)?.to_ascii_lowercase()),
     }
-}
-
-fn check_reply_bytes(bytes: usize, limits: &Limits) -> Result<()> {
-    let limit = limits.call_reply_bytes;
-    if bytes > limit {
-        return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into());
-    }
-    Ok(())
 }
 
 /// Returns the result of a unit that has not taken effect.

@@ -176,9 +176,7 @@ fn list(sender: &Sender<'_>, filters: &[Bytes]) -> Result<BTreeMap<u64, String>,
     for client in selection.clients(sender) {
         let line = client.describe();
         bytes += line.len();
-        if bytes > limit {
-            return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into());
-        }
+        Failure::check_size(Reason::ResultTooLarge, "reply", bytes, limit)?;
         lines.insert(client.id, line);
     }
     Ok(lines)

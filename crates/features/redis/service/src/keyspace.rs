@@ -162,11 +162,7 @@ async fn keys(session: &Session, glob: &[u8]) -> Result<Reply, Error> {
             found.push(Reply::Bulk(key));
         }
 
-        if bytes > LISTED_BYTES_MAX {
-            let failure =
-                Failure::too_large(Reason::ResultTooLarge, "reply", bytes, LISTED_BYTES_MAX);
-            return Err(failure.into());
-        }
+        Failure::check_size(Reason::ResultTooLarge, "reply", bytes, LISTED_BYTES_MAX)?;
         session.backend().reserve(&mut reservation, bytes)?;
     }
     Ok(Reply::Array(found))

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cirrus_proto::{Failure, Reason};
-use cirrus_redis_commands::{Error, names, pattern};
+use cirrus_redis_commands::{names, pattern};
 
 use crate::backend::Backend;
 use crate::metering::pause;
@@ -70,14 +70,9 @@ pub(crate) fn check_steps(subject: &str, steps: usize, limit: usize) -> Result<(
 }
 
 /// Checks the length of a channel or a pattern, which bounds the time of one match.
-pub(crate) fn check_length(name: &[u8]) -> Result<(), Error> {
+pub(crate) fn check_length(name: &[u8]) -> Result<(), Failure> {
     let limit = names::CHANNEL_BYTES_MAX;
-    if name.len() > limit {
-        let failure =
-            Failure::too_large(Reason::KeyTooLarge, "channel or pattern", name.len(), limit);
-        return Err(failure.into());
-    }
-    Ok(())
+    Failure::check_size(Reason::KeyTooLarge, "channel or pattern", name.len(), limit)
 }
 
 /// Keeps the names that match a pattern.

@@ -75,12 +75,8 @@ impl Subscriptions {
             matching::check_length(name)?;
             bytes += name.len() + SUBSCRIPTION_BYTES;
         }
-        if bytes > BYTES_MAX {
-            let subject = "a connection's subscriptions";
-            return Err(
-                Failure::too_large(Reason::ResultTooLarge, subject, bytes, BYTES_MAX).into(),
-            );
-        }
+        let subject = "a connection's subscriptions";
+        Failure::check_size(Reason::ResultTooLarge, subject, bytes, BYTES_MAX)?;
 
         let feed = self.follow_messages(prefix).await?;
         self.registration = Some(Registration::new(&self.tenant, &feed.prefix));

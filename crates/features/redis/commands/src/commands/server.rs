@@ -29,7 +29,13 @@ pub(crate) fn time(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> 
 
 /// `PUBLISH channel message` and `SPUBLISH channel message`
 pub(crate) fn publish(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    check_channel(&arguments[1])?;
+    let channel = &arguments[1];
+    Failure::check_size(
+        Reason::KeyTooLarge,
+        "channel",
+        channel.len(),
+        names::CHANNEL_BYTES_MAX,
+    )?;
 
     let prefix = context.reserved_key(names::MESSAGES);
     let revision = context.transaction.head().revision;
@@ -44,17 +50,8 @@ pub(crate) fn publish(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
     context.write_stored(stored_key, Some(message))?;
 
     // Null is better than an invented number.
-    let receivers = audience::count_receivers(context, &arguments[0], &arguments[1])?;
+    let receivers = audience::count_receivers(context, &arguments[0], channel)?;
     Ok(receivers.into())
-}
-
-fn check_channel(channel: &[u8]) -> Result<()> {
-    let limit = names::CHANNEL_BYTES_MAX;
-    if channel.len() > limit {
-        let failure = Failure::too_large(Reason::KeyTooLarge, "channel", channel.len(), limit);
-        return Err(failure.into());
-    }
-    Ok(())
 }
 
 /// `WAIT numreplicas timeout`
