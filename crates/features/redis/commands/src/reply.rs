@@ -90,15 +90,20 @@ impl Reply {
 
     /// Appends the reply in RESP.
     pub fn encode(&self, resp3: bool, out: &mut Vec<u8>) {
-        if resp3 {
-            self.encode_resp3(out);
-        } else {
-            self.encode_resp2(out);
-        }
-    }
-
-    fn encode_resp2(&self, out: &mut Vec<u8>) {
         match self {
+            // The forms that only RESP3 has.
+            Reply::Null | Reply::NullArray if resp3 => write_line(out, b'_', b""),
+            Reply::Boolean(true) if resp3 => write_line(out, b'#', b"t"),
+            Reply::Boolean(false) if resp3 => write_line(out, b'#', b"f"),
+            Reply::Double(digits) if resp3 => write_line(out, b',', digits),
+            Reply::BigNumber(digits) if resp3 => write_line(out, b'(', digits),
+            Reply::Verbatim(text) if resp3 => write_bulk(out, b'=', text),
+            Reply::Set(elements) if resp3 => write_header(out, b'~', elements.len() as i64),
+            // The header of a map counts its pairs.
+            Reply::Map(elements) if resp3 => write_header(out, b'%', elements.len() as i64 / 2),
+            Reply::Push(elements) if resp3 => write_header(out, b'>', elements.len() as i64),
+
+            // The forms of RESP2, of which RESP3 keeps the rest.
             Reply::Null => write_header(out, b'$', -1),
             Reply::NullArray => write_header(out, b'*', -1),
             Reply::Status(text) => write_line(out, b'+', text),
@@ -119,31 +124,7 @@ impl Reply {
         }
 
         for element in self.elements() {
-            element.encode_resp2(out);
-        }
-    }
-
-    fn encode_resp3(&self, out: &mut Vec<u8>) {
-        match self {
-            Reply::Null | Reply::NullArray => write_line(out, b'_', b""),
-            Reply::Status(text) => write_line(out, b'+', text),
-            Reply::Error(text) => write_line(out, b'-', text.as_bytes()),
-            Reply::Integer(number) => write_header(out, b':', *number),
-            Reply::Boolean(true) => write_line(out, b'#', b"t"),
-            Reply::Boolean(false) => write_line(out, b'#', b"f"),
-            Reply::Double(digits) => write_line(out, b',', digits),
-            Reply::BigNumber(digits) => write_line(out, b'(', digits),
-            Reply::Bulk(bytes) => write_bulk(out, b'$', bytes),
-            Reply::Verbatim(text) => write_bulk(out, b'=', text),
-            Reply::Array(elements) => write_header(out, b'*', elements.len() as i64),
-            Reply::Set(elements) => write_header(out, b'~', elements.len() as i64),
-            // The header of a map counts its pairs.
-            Reply::Map(elements) => write_header(out, b'%', elements.len() as i64 / 2),
-            Reply::Push(elements) => write_header(out, b'>', elements.len() as i64),
-        }
-
-        for element in self.elements() {
-            element.encode_resp3(out);
+            element.encode(resp3, out);
         }
     }
 
