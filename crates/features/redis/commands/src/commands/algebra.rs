@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
-use super::members::{Member, Members, ScoredMember, SortedSet, decode_score};
+use super::members::{Member, Members, ScoredMember, decode_score};
 use super::set;
 use super::zset::{self, Listing, Output};
 use crate::arguments::{
@@ -93,7 +93,7 @@ pub(crate) fn store_sorted(
     let query = Query::parse(sources, words, operator, Output::Store)?;
 
     let members = query.run(context)?;
-    SortedSet::store(context, &arguments[1], &members)?;
+    Members::store_sorted_set(context, &arguments[1], &members)?;
     Ok(members.len().into())
 }
 

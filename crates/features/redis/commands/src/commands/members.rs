@@ -1,7 +1,7 @@
 //! What hashes, sets and sorted sets have in common: members that are found by name.
 //!
-//! [`Members`] is any of the three. [`SortedSet`] adds the order of the scores. The commands that
-//! all three share come last.
+//! [`Members`] is any of the three. A sorted set also has the order of its scores. The commands
+//! that all three share come last.
 //!
 //! # In the tree
 //! | index | key | value |
@@ -203,7 +203,8 @@ impl Members {
         Ok(Members::from_tree(tree))
     }
 
-    fn from_tree(tree: Tree) -> Members {
+    /// Wraps a tree that was opened as one of the three types.
+    pub(super) fn from_tree(tree: Tree) -> Members {
         debug_assert!(
             matches!(
                 tree.value_type(),
@@ -519,64 +520,29 @@ fn are_few_integers(members: &[Member]) -> bool {
     members.len() <= SORTED_INTEGERS_MAX && members.iter().all(is_integer)
 }
 
-/// An open sorted set, whose members are ranked by score, and then by name. After a change it must
-/// be [saved](SortedSet::save).
-pub(super) struct SortedSet {
-    members: Members,
-}
-
-impl SortedSet {
-    /// Opens a key. If it is missing, the set is empty.
-    pub(super) fn open(context: &Context<'_, '_>, key: &[u8]) -> Result<SortedSet> {
-        let tree = Tree::open(context, key, ValueType::Zset)?;
-        Ok(SortedSet::from_tree(tree))
-    }
-
-    /// Wraps a tree that was opened as a sorted set.
-    pub(super) fn from_tree(tree: Tree) -> SortedSet {
-        let members = Members::from_tree(tree);
-        debug_assert!(members.has_score_index(), "the tree must be a sorted set's");
-        SortedSet { members }
-    }
-
+/// Only for sorted sets, whose members are ranked by score, and then by name.
+impl Members {
     /// Stores a sorted set in place of whatever the key holds.
-    pub(super) fn store(
+    pub(super) fn store_sorted_set(
         context: &mut Context<'_, '_>,
         key: &[u8],
         members: &[ScoredMember],
     ) -> Result<()> {
-        let mut set = SortedSet::from_tree(Tree::replacing(context, key, ValueType::Zset));
+        let mut set = Members::from_tree(Tree::replacing(context, key, ValueType::Zset));
         for member in members {
             set.insert(context, &member.name, member.score)?;
         }
         set.save(context)
     }
 
-    /// Stores the changes, or removes the key if no member is left.
-    pub(super) fn save(self, context: &mut Context<'_, '_>) -> Result<()> {
-        self.members.save(context)
-    }
-
-    pub(super) fn len(&self) -> u64 {
-        self.members.len()
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.members.is_empty()
-    }
-
-    pub(super) fn score(&self, context: &Context<'_, '_>, name: &[u8]) -> Result<Option<f64>> {
-        self.members.score(context, name)
-    }
-
     /// Looks up some members, and returns an array with a reply for the score of each.
-    pub(super) fn reply_for_each(
+    pub(super) fn reply_for_each_score(
         &self,
         context: &Context<'_, '_>,
         names: &[Bytes],
         to_reply: impl Fn(Option<f64>) -> Reply,
     ) -> Result<Reply> {
-        self.members.reply_for_each(context, names, |value| {
+        self.reply_for_each(context, names, |value| {
             to_reply(value.as_deref().map(decode_score))
         })
     }
@@ -588,7 +554,7 @@ impl SortedSet {
         name: &[u8],
         score: f64,
     ) -> Result<Option<f64>> {
-        let old_value = self.members.put(context, name, &encode_score(score))?;
+        let old_value = self.put(context, name, &encode_score(score))?;
         Ok(old_value.as_deref().map(decode_score))
     }
 
@@ -607,7 +573,8 @@ impl SortedSet {
     }
 
     fn count_before(&self, context: &Context<'_, '_>, score_key: &[u8]) -> Result<u64> {
-        let rank_in_tree = self.members.tree.seek(context, score_key)?.rank;
+        debug_assert!(self.has_score_index(), "only a sorted set has ranks");
+        let rank_in_tree = self.tree.seek(context, score_key)?.rank;
         Ok(rank_in_tree - self.len())
     }
 
@@ -619,17 +586,17 @@ impl SortedSet {
         from: End,
     ) -> Result<Vec<ScoredMember>> {
         let ranks_in_tree = self.ranks_in_tree(&ranks);
-        let elements = self.members.tree.elements(context, ranks_in_tree, from)?;
+        let elements = self.tree.elements(context, ranks_in_tree, from)?;
         Ok(elements.into_iter().map(ScoredMember::decode).collect())
     }
 
     /// Like [`Tree::is_streamed`].
-    pub(super) fn is_streamed(&self, context: &Context<'_, '_>, ranks: &Range<u64>) -> bool {
-        self.members.tree.is_streamed(context, ranks)
+    pub(super) fn is_range_streamed(&self, context: &Context<'_, '_>, ranks: &Range<u64>) -> bool {
+        self.tree.is_streamed(context, ranks)
     }
 
     /// Streams a range of the index by score as the command's reply.
-    pub(super) fn stream(
+    pub(super) fn stream_by_score(
         self,
         context: &mut Context<'_, '_>,
         ranks: Range<u64>,
@@ -637,7 +604,7 @@ impl SortedSet {
         shape: Shape,
     ) -> Reply {
         let ranks_in_tree = self.ranks_in_tree(&ranks);
-        stream_range(context, self.members.tree, ranks_in_tree, from, shape)
+        stream_range(context, self.tree, ranks_in_tree, from, shape)
     }
 
     /// Removes the members that have these ranks.
@@ -648,8 +615,7 @@ impl SortedSet {
     ) -> Result<()> {
         // A whole tree goes in constant time.
         if ranks == (0..self.len()) {
-            let tree = &mut self.members.tree;
-            return tree.remove_ranks(context, 0..tree.len());
+            return self.tree.remove_ranks(context, 0..self.tree.len());
         }
 
         let work_before = context.work_spent();
@@ -665,7 +631,7 @@ impl SortedSet {
     fn remove_batch(&mut self, context: &mut Context<'_, '_>, ranks: &Range<u64>) -> Result<u64> {
         let ranks_in_tree = self.ranks_in_tree(ranks);
         let first_rank = ranks_in_tree.start;
-        let tree = &mut self.members.tree;
+        let tree = &mut self.tree;
         let elements =
             tree.elements_within(context, ranks_in_tree, End::Front, REMOVAL_BATCH_BYTES)?;
         let removed: Vec<_> = elements.into_iter().map(ScoredMember::decode).collect();
@@ -688,6 +654,7 @@ impl SortedSet {
 
     /// Returns where some of the set's ranks are in the tree: after the index by name.
     fn ranks_in_tree(&self, ranks: &Range<u64>) -> Range<u64> {
+        debug_assert!(self.has_score_index(), "only a sorted set has ranks");
         let name_count = self.len();
         name_count + ranks.start..name_count + ranks.end
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
 use super::list;
-use super::members::{ScoredMember, SortedSet};
+use super::members::{Members, ScoredMember};
 use crate::arguments::{Words, integer_at_least, lower, one_of, pop_count, timeout_ms};
 use crate::ranks::{self, End};
 use crate::tree::Tree;
@@ -208,7 +208,7 @@ fn pop(
         return Ok(Some(Popped::List(elements)));
     }
 
-    let mut set = SortedSet::from_tree(tree);
+    let mut set = Members::from_tree(tree);
     let taken = ranks::take(0..set.len(), count, end);
     let members = set.range(context, taken.clone(), end)?;
     set.remove_range(context, taken)?;

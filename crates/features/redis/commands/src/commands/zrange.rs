@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::members::{EncodedScore, ScoredMember, SortedSet, encode_score};
+use super::members::{EncodedScore, Members, ScoredMember, encode_score};
 use super::zset::{self, Listing, Output};
 use crate::arguments::{Limit, Words, double_or, integer};
 use crate::error::ensure;
@@ -60,16 +60,18 @@ pub(crate) fn range(
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`
 pub(crate) fn store(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let query = Query::parse(&arguments[2..], Options::NONE, Output::Store)?;
-    let members = query.run(context)?;
+    let set = zset::open(context, query.key)?;
+    let ranks = query.select(context, &set)?;
+    let members = set.range(context, ranks, query.from)?;
 
-    SortedSet::store(context, &arguments[1], &members)?;
+    Members::store_sorted_set(context, &arguments[1], &members)?;
     Ok(members.len().into())
 }
 
 /// `ZCOUNT` and `ZLEXCOUNT`, each with `key min max`
 pub(crate) fn count(context: &mut Context<'_, '_>, arguments: &[Bytes], by: By) -> Result<Reply> {
     let bounds = Bounds::parse(by, &arguments[2], &arguments[3])?;
-    let set = SortedSet::open(context, &arguments[1])?;
+    let set = zset::open(context, &arguments[1])?;
 
     let ranks = bounds.ranks(context, &set)?;
     Ok((ranks.end - ranks.start).into())
@@ -79,7 +81,7 @@ pub(crate) fn count(context: &mut Context<'_, '_>, arguments: &[Bytes], by: By) 
 /// `ZREMRANGEBYLEX key min max`
 pub(crate) fn remove(context: &mut Context<'_, '_>, arguments: &[Bytes], by: By) -> Result<Reply> {
     let bounds = Bounds::parse(by, &arguments[2], &arguments[3])?;
-    let mut set = SortedSet::open(context, &arguments[1])?;
+    let mut set = zset::open(context, &arguments[1])?;
 
     let ranks = bounds.ranks(context, &set)?;
     let removed_count = ranks.end - ranks.start;
@@ -168,16 +170,10 @@ impl<'a> Query<'a> {
         })
     }
 
-    fn run(&self, context: &Context<'_, '_>) -> Result<Vec<ScoredMember>> {
-        let set = SortedSet::open(context, self.key)?;
-        let ranks = self.select(context, &set)?;
-        set.range(context, ranks, self.from)
-    }
-
     fn reply(&self, context: &mut Context<'_, '_>) -> Result<Reply> {
-        let set = SortedSet::open(context, self.key)?;
+        let set = zset::open(context, self.key)?;
         let ranks = self.select(context, &set)?;
-        if !set.is_streamed(context, &ranks) {
+        if !set.is_range_streamed(context, &ranks) {
             let members = set.range(context, ranks, self.from)?;
             return Ok(zset::reply(context, members, self.listing));
         }
@@ -189,10 +185,10 @@ impl<'a> Query<'a> {
                 [member.name.into(), member.score.into()]
             }),
         };
-        Ok(set.stream(context, ranks, self.from, shape))
+        Ok(set.stream_by_score(context, ranks, self.from, shape))
     }
 
-    fn select(&self, context: &Context<'_, '_>, set: &SortedSet) -> Result<Range<u64>> {
+    fn select(&self, context: &Context<'_, '_>, set: &Members) -> Result<Range<u64>> {
         let ranks = self.bounds.ranks(context, set)?;
 
         let selected = match self.bounds {
@@ -252,7 +248,7 @@ impl Bounds {
 
     /// Returns the ranks of the members within the bounds. There are none if the lower bound is
     /// above the upper one.
-    fn ranks(&self, context: &Context<'_, '_>, set: &SortedSet) -> Result<Range<u64>> {
+    fn ranks(&self, context: &Context<'_, '_>, set: &Members) -> Result<Range<u64>> {
         let ranks = match self {
             Bounds::Indexes { first, last } => ranks::from_indexes(*first, *last, set.len()),
             Bounds::Scores { start, end } => {
@@ -330,7 +326,7 @@ impl NameBound {
     ///
     /// Redis defines this only if all scores are equal. A binary search also serves those whose
     /// scores rise with the names.
-    fn rank(&self, context: &Context<'_, '_>, set: &SortedSet) -> Result<u64> {
+    fn rank(&self, context: &Context<'_, '_>, set: &Members) -> Result<u64> {
         let NameBound::Before(name) = self else {
             return Ok(set.len());
         };

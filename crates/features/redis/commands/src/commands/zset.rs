@@ -1,12 +1,18 @@
 //! Single members of sorted sets, and the replies of the commands that find several.
 
 use bytes::Bytes;
+use cirrus_proto::v1::ValueType;
 
-use super::members::{ScoredMember, SortedSet};
+use super::members::{Members, ScoredMember};
 use crate::arguments::{Words, double, lower};
 use crate::error::ensure;
 use crate::ranks::End;
 use crate::{Context, Error, Reply, Result};
+
+/// Opens a key. If it is missing, the set is empty.
+pub(super) fn open(context: &Context<'_, '_>, key: &[u8]) -> Result<Members> {
+    Members::open(context, key, ValueType::Zset)
+}
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]`
 pub(crate) fn zadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
@@ -70,7 +76,7 @@ impl<'a> ZAdd<'a> {
 
     pub(super) fn run(self, context: &mut Context<'_, '_>) -> Result<Reply> {
         let options = self.options;
-        let mut set = SortedSet::open(context, self.key)?;
+        let mut set = open(context, self.key)?;
 
         let mut tally = Tally::default();
         for entry in &self.entries {
@@ -213,15 +219,15 @@ impl Tally {
 
 /// `ZSCORE key member`
 pub(crate) fn zscore(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let set = SortedSet::open(context, &arguments[1])?;
+    let set = open(context, &arguments[1])?;
     let score = set.score(context, &arguments[2])?;
     Ok(score.into())
 }
 
 /// `ZMSCORE key member [member ...]`
 pub(crate) fn zmscore(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let set = SortedSet::open(context, &arguments[1])?;
-    set.reply_for_each(context, &arguments[2..], Reply::from)
+    let set = open(context, &arguments[1])?;
+    set.reply_for_each_score(context, &arguments[2..], Reply::from)
 }
 
 /// `ZRANK` and `ZREVRANK`, each with `key member [WITHSCORE]`
@@ -235,7 +241,7 @@ pub(crate) fn rank(context: &mut Context<'_, '_>, arguments: &[Bytes], from: End
         return Err(Error::arity(&lower(&arguments[0])));
     }
 
-    let set = SortedSet::open(context, &arguments[1])?;
+    let set = open(context, &arguments[1])?;
     let score = match set.score(context, name)? {
         Some(score) => score,
         None if with_score => return Ok(Reply::NullArray),

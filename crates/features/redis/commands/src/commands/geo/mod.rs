@@ -21,8 +21,7 @@ pub(crate) mod search;
 
 use bytes::Bytes;
 
-use super::members::SortedSet;
-use super::zset::{AddEntry, AddOptions, ZAdd};
+use super::zset::{self, AddEntry, AddOptions, ZAdd};
 use crate::arguments::{Words, double, is};
 use crate::number::format_fixed;
 use crate::{Context, Error, Reply, Result, fail};
@@ -97,7 +96,7 @@ pub(crate) fn geodist(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
         _ => return Err(Error::SYNTAX),
     };
 
-    let places = SortedSet::open(context, &arguments[1])?;
+    let places = zset::open(context, &arguments[1])?;
     let one_score = places.score(context, &arguments[2])?;
     let other_score = places.score(context, &arguments[3])?;
     let (Some(one_score), Some(other_score)) = (one_score, other_score) else {
@@ -110,8 +109,8 @@ pub(crate) fn geodist(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
 
 /// `GEOPOS key [member ...]`
 pub(crate) fn geopos(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let places = SortedSet::open(context, &arguments[1])?;
-    places.reply_for_each(context, &arguments[2..], |score| match score {
+    let places = zset::open(context, &arguments[1])?;
+    places.reply_for_each_score(context, &arguments[2..], |score| match score {
         Some(score) => Point::of_score(score).reply(),
         None => Reply::NullArray,
     })
@@ -119,8 +118,8 @@ pub(crate) fn geopos(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resu
 
 /// `GEOHASH key [member ...]`
 pub(crate) fn geohash(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let places = SortedSet::open(context, &arguments[1])?;
-    places.reply_for_each(context, &arguments[2..], |score| match score {
+    let places = zset::open(context, &arguments[1])?;
+    places.reply_for_each_score(context, &arguments[2..], |score| match score {
         Some(score) => Point::of_score(score).geohash().into(),
         None => Reply::Null,
     })

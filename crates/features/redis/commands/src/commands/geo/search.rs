@@ -10,7 +10,8 @@ use super::{
     interleave, parse_unit_m,
 };
 use crate::arguments::{Words, double_or, integer, lower, shown};
-use crate::commands::members::{ScoredMember, SortedSet, encode_score};
+use crate::commands::members::{Members, ScoredMember, encode_score};
+use crate::commands::zset;
 use crate::context::KEY_WORK;
 use crate::error::ensure;
 use crate::ranks::End;
@@ -39,7 +40,7 @@ pub(crate) fn search(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resu
     }
 
     // The key is opened before the options are read, since the centre may be one of its members.
-    let places = SortedSet::open(context, words.value()?)?;
+    let places = zset::open(context, words.value()?)?;
     options.read(context, &places, command, words)?;
     let query = options.to_query(command, &arguments[0])?;
 
@@ -73,7 +74,7 @@ fn store(
         });
     }
 
-    SortedSet::store(context, destination, &members)?;
+    Members::store_sorted_set(context, destination, &members)?;
     Ok(members.len().into())
 }
 
@@ -163,7 +164,7 @@ impl<'a> Options<'a> {
     fn read(
         &mut self,
         context: &Context<'_, '_>,
-        places: &SortedSet,
+        places: &Members,
         command: Command,
         mut words: Words<'a>,
     ) -> Result<()> {
@@ -218,7 +219,7 @@ impl<'a> Options<'a> {
     fn read_centre(
         &mut self,
         context: &Context<'_, '_>,
-        places: &SortedSet,
+        places: &Members,
         kind: CentreKind,
         words: &mut Words<'_>,
     ) -> Result<()> {
@@ -312,7 +313,7 @@ enum CentreKind {
     Coordinates,
 }
 
-fn position_of_member(context: &Context<'_, '_>, places: &SortedSet, name: &[u8]) -> Result<Point> {
+fn position_of_member(context: &Context<'_, '_>, places: &Members, name: &[u8]) -> Result<Point> {
     match places.score(context, name)? {
         Some(score) => Ok(Point::of_score(score)),
         // A missing key is no error. Nothing is found in it, so any point will do.
@@ -334,7 +335,7 @@ struct Query {
 }
 
 impl Query {
-    fn run(&self, context: &Context<'_, '_>, places: &SortedSet) -> Result<Vec<Place>> {
+    fn run(&self, context: &Context<'_, '_>, places: &Members) -> Result<Vec<Place>> {
         let mut found = self.places_in_area(context, places)?;
 
         match self.order {
@@ -351,7 +352,7 @@ impl Query {
         Ok(found)
     }
 
-    fn places_in_area(&self, context: &Context<'_, '_>, places: &SortedSet) -> Result<Vec<Place>> {
+    fn places_in_area(&self, context: &Context<'_, '_>, places: &Members) -> Result<Vec<Place>> {
         let mut found = Vec::new();
         for square in self.area.covering_squares(self.centre) {
             for member in square.members(context, places)? {
@@ -528,7 +529,7 @@ struct Square {
 }
 
 impl Square {
-    fn members(&self, context: &Context<'_, '_>, places: &SortedSet) -> Result<Vec<ScoredMember>> {
+    fn members(&self, context: &Context<'_, '_>, places: &Members) -> Result<Vec<ScoredMember>> {
         let start_rank = places.count_below(context, encode_score(self.start_score as f64))?;
         let end_rank = places.count_below(context, encode_score(self.end_score as f64))?;
         places.range(context, start_rank..end_rank, End::Front)
