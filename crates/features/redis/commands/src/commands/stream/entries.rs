@@ -91,7 +91,7 @@ impl AllowedIds {
             b"*" => Ok(AllowedIds::from_time(now_ms)),
             [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => {
                 let lowest = Id::parse(ms)?;
-                let highest = Id::last_at(lowest.ms);
+                let highest = Id::new(lowest.ms(), u64::MAX);
                 Ok(AllowedIds { lowest, highest })
             }
             _ => {
@@ -107,7 +107,7 @@ impl AllowedIds {
     /// Allows later times too, since the stream's last id may lie in the future.
     fn from_time(now_ms: u64) -> AllowedIds {
         AllowedIds {
-            lowest: Id::first_at(now_ms),
+            lowest: Id::new(now_ms, 0),
             highest: Id::MAX,
         }
     }

@@ -9,45 +9,31 @@ use crate::{Error, Result, fail};
 const ID_BYTES: usize = 16;
 
 /// An entry's id, which clients write as `ms-sequence`. Ids are ordered by time, and then by
-/// sequence number.
+/// sequence number. The time is in the upper half of the number.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Id {
-    pub(super) ms: u64,
-    pub(super) sequence: u64,
-}
+pub(crate) struct Id(u128);
 
 impl Id {
     /// No entry has this id, so replies also use it for "none".
-    pub(super) const ZERO: Id = Id::first_at(0);
-    pub(super) const MAX: Id = Id::last_at(u64::MAX);
+    pub(super) const ZERO: Id = Id(0);
+    pub(super) const MAX: Id = Id(u128::MAX);
 
-    /// Returns the lowest id of a millisecond.
-    pub(super) const fn first_at(ms: u64) -> Id {
-        Id { ms, sequence: 0 }
+    pub(super) fn new(ms: u64, sequence: u64) -> Id {
+        Id(u128::from(ms) << u64::BITS | u128::from(sequence))
     }
 
-    /// Returns the highest id of a millisecond.
-    pub(super) const fn last_at(ms: u64) -> Id {
-        Id {
-            ms,
-            sequence: u64::MAX,
-        }
+    pub(super) fn ms(self) -> u64 {
+        (self.0 >> u64::BITS) as u64
     }
 
     /// Returns the next higher id, if there is one.
     pub(super) fn successor(self) -> Option<Id> {
-        match self.sequence.checked_add(1) {
-            Some(sequence) => Some(Id { sequence, ..self }),
-            None => self.ms.checked_add(1).map(Id::first_at),
-        }
+        self.0.checked_add(1).map(Id)
     }
 
     /// Returns the next lower id, if there is one.
     fn predecessor(self) -> Option<Id> {
-        match self.sequence.checked_sub(1) {
-            Some(sequence) => Some(Id { sequence, ..self }),
-            None => self.ms.checked_sub(1).map(Id::last_at),
-        }
+        self.0.checked_sub(1).map(Id)
     }
 }
 
@@ -55,15 +41,12 @@ impl Id {
 impl Id {
     /// Returns bytes that sort as the ids do.
     pub(super) fn encode(self) -> [u8; ID_BYTES] {
-        let number = u128::from(self.ms) << u64::BITS | u128::from(self.sequence);
-        number.to_be_bytes()
+        self.0.to_be_bytes()
     }
 
     /// Takes an id off the front of stored bytes.
     pub(super) fn decode(stored: &mut impl Buf) -> Id {
-        let ms = stored.get_u64();
-        let sequence = stored.get_u64();
-        Id { ms, sequence }
+        Id(stored.get_u128())
     }
 
     /// Returns the id with which a key in the tree ends.
@@ -76,7 +59,8 @@ impl Id {
 /// The form in commands and replies.
 impl Id {
     pub(super) fn text(self) -> Bytes {
-        format!("{}-{}", self.ms, self.sequence).into()
+        let sequence = self.0 as u64;
+        format!("{}-{sequence}", self.ms()).into()
     }
 
     /// Reads `ms-sequence`, or `ms` for the lowest id of that millisecond.
@@ -116,14 +100,8 @@ impl Id {
     fn parse_with_default(word: &[u8], default_sequence: u64) -> Result<Id> {
         let text = shown(word);
         match text.split_once('-') {
-            Some((ms, sequence)) => Ok(Id {
-                ms: parse_part(ms)?,
-                sequence: parse_part(sequence)?,
-            }),
-            None => Ok(Id {
-                ms: parse_part(&text)?,
-                sequence: default_sequence,
-            }),
+            Some((ms, sequence)) => Ok(Id::new(parse_part(ms)?, parse_part(sequence)?)),
+            None => Ok(Id::new(parse_part(&text)?, default_sequence)),
         }
     }
 }
