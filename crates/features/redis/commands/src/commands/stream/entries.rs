@@ -172,7 +172,7 @@ pub(crate) fn xrange(
         return Ok(stream_range(context, stream.tree, ranks, from, shape));
     }
 
-    let entries = stream.entry_replies(context, ranks, from)?;
+    let entries = stream.entry_replies(context, ranks, from, usize::MAX)?;
     Ok(Reply::Array(entries))
 }
 
@@ -229,8 +229,7 @@ pub(crate) fn xdel(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result
 /// `XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]`
 pub(crate) fn xsetid(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let command = XSetId::parse(arguments)?;
-    let mut stream = Stream::open(context, &arguments[1])?;
-    ensure(stream.exists(), "no such key")?;
+    let mut stream = Stream::open_existing(context, &arguments[1], "no such key")?;
 
     let newest_id = stream.edge_id(context, End::Back)?;
     ensure(

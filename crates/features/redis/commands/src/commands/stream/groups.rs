@@ -45,12 +45,9 @@ pub(crate) fn create(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resu
 
 /// `XGROUP SETID key group <id | $> [ENTRIESREAD entries-read]`
 pub(crate) fn set_id(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let key = &arguments[2];
     let group_name = &arguments[3];
     let options = GroupOptions::parse(arguments)?;
-
-    let mut stream = open_existing(context, key)?;
-    check_group_exists(context, &stream, key, group_name)?;
+    let mut stream = open_with_group(context, arguments, MISSING_KEY)?;
 
     let last_delivered_id = match &arguments[4][..] {
         b"$" => stream.head.last_id,
@@ -105,7 +102,7 @@ fn parse_entries_read(word: &[u8]) -> Result<Option<i64>> {
 
 /// `XGROUP DESTROY key group`
 pub(crate) fn destroy(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let mut stream = open_existing(context, &arguments[2])?;
+    let mut stream = Stream::open_existing(context, &arguments[2], MISSING_KEY)?;
     let existed = stream.remove_group(context, &arguments[3])?;
 
     stream.save(context)?;
@@ -114,12 +111,9 @@ pub(crate) fn destroy(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
 
 /// `XGROUP CREATECONSUMER key group consumer`
 pub(crate) fn create_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let key = &arguments[2];
     let group = &arguments[3];
     let consumer = &arguments[4];
-
-    let mut stream = open_existing(context, key)?;
-    check_group_exists(context, &stream, key, group)?;
+    let mut stream = open_with_group(context, arguments, MISSING_KEY)?;
     let is_new = stream.add_consumer(context, group, consumer)?;
 
     stream.save(context)?;
@@ -128,33 +122,27 @@ pub(crate) fn create_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]
 
 /// `XGROUP DELCONSUMER key group consumer`
 pub(crate) fn delete_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let key = &arguments[2];
     let group = &arguments[3];
     let consumer = &arguments[4];
-
-    let mut stream = open_existing(context, key)?;
-    check_group_exists(context, &stream, key, group)?;
+    let mut stream = open_with_group(context, arguments, MISSING_KEY)?;
     let pending_count = stream.remove_consumer(context, group, consumer)?;
 
     stream.save(context)?;
     Ok(pending_count.into())
 }
 
-fn open_existing(context: &Context<'_, '_>, key: &[u8]) -> Result<Stream> {
-    let stream = Stream::open(context, key)?;
-    ensure(stream.exists(), MISSING_KEY)?;
-    Ok(stream)
-}
-
-/// Fails with the error of XGROUP and XINFO if a stream lacks a group.
-pub(super) fn check_group_exists(
+/// Opens the key of an XGROUP or XINFO whose next argument is a group. Both must exist.
+/// `missing_key` is the message if the key does not.
+pub(super) fn open_with_group(
     context: &Context<'_, '_>,
-    stream: &Stream,
-    key: &[u8],
-    group: &[u8],
-) -> Result<()> {
+    arguments: &[Bytes],
+    missing_key: &str,
+) -> Result<Stream> {
+    let key = &arguments[2];
+    let group = &arguments[3];
+    let stream = Stream::open_existing(context, key, missing_key)?;
     if stream.group(context, group)?.is_some() {
-        return Ok(());
+        return Ok(stream);
     }
 
     let key = shown(key);

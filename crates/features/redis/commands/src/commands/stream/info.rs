@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 
-use super::groups::{check_group_exists, wrong_options};
+use super::groups::{open_with_group, wrong_options};
 use super::id::Id;
 use super::layout::{Group, PendingEntry, Region};
 use super::{NamedGroup, Stream};
 use crate::arguments::{integer, is, or_unlimited};
-use crate::error::ensure;
 use crate::ranks::{self, End};
 use crate::{Context, Reply, Result};
 
@@ -17,15 +16,9 @@ const FULL_COUNT_DEFAULT: u64 = 10;
 /// A name with its value, for [`Reply::record`].
 type Field = (&'static str, Reply);
 
-fn open_existing(context: &Context<'_, '_>, key: &[u8]) -> Result<Stream> {
-    let stream = Stream::open(context, key)?;
-    ensure(stream.exists(), "no such key")?;
-    Ok(stream)
-}
-
 /// `XINFO GROUPS key`
 pub(crate) fn groups(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let stream = open_existing(context, &arguments[2])?;
+    let stream = Stream::open_existing(context, &arguments[2], "no such key")?;
     let first_id = stream.edge_id(context, End::Front)?;
 
     let mut records = Vec::new();
@@ -57,11 +50,8 @@ fn progress_fields(stream: &Stream, group: Group, first_id: Id) -> [Field; 3] {
 
 /// `XINFO CONSUMERS key group`
 pub(crate) fn consumers(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let key = &arguments[2];
     let group = &arguments[3];
-
-    let stream = open_existing(context, key)?;
-    check_group_exists(context, &stream, key, group)?;
+    let stream = open_with_group(context, arguments, "no such key")?;
 
     let mut records = Vec::new();
     for consumer in stream.consumers(context, group)? {
@@ -81,7 +71,7 @@ pub(crate) fn consumers(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> R
 /// `XINFO STREAM key [FULL [COUNT count]]`
 pub(crate) fn stream(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     // A missing key is reported before malformed options.
-    let stream = open_existing(context, &arguments[2])?;
+    let stream = Stream::open_existing(context, &arguments[2], "no such key")?;
     let detail = Detail::parse(arguments)?;
 
     let head = &stream.head;
@@ -145,14 +135,14 @@ fn summary_fields(context: &Context<'_, '_>, stream: &Stream) -> Result<[Field; 
 /// Returns the oldest or the newest entry; a null if there is none.
 fn edge_entry(context: &Context<'_, '_>, stream: &Stream, end: End) -> Result<Reply> {
     let ranks = ranks::take(0..stream.length, 1, end);
-    let mut entries = stream.entry_replies(context, ranks, End::Front)?;
+    let mut entries = stream.entry_replies(context, ranks, End::Front, usize::MAX)?;
     Ok(entries.pop().into())
 }
 
 /// Returns the fields with which XINFO STREAM FULL ends.
 fn full_fields(context: &Context<'_, '_>, stream: &Stream, count: u64) -> Result<[Field; 2]> {
     let oldest = ranks::take(0..stream.length, count, End::Front);
-    let entries = stream.entry_replies(context, oldest, End::Front)?;
+    let entries = stream.entry_replies(context, oldest, End::Front, usize::MAX)?;
 
     let first_id = stream.edge_id(context, End::Front)?;
     let mut groups = Vec::new();

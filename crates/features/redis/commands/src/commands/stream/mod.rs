@@ -130,6 +130,13 @@ impl Stream {
         })
     }
 
+    /// Like [`Self::open`], but fails with this message if the key is missing.
+    fn open_existing(context: &Context<'_, '_>, key: &[u8], message: &str) -> Result<Stream> {
+        let stream = Stream::open(context, key)?;
+        ensure(stream.exists(), message)?;
+        Ok(stream)
+    }
+
     fn exists(&self) -> bool {
         !self.tree.is_empty()
     }
@@ -214,28 +221,22 @@ impl Stream {
         Ok(id.unwrap_or(Id::ZERO))
     }
 
-    /// Returns a reply for each of the entries with these ranks, beginning at one end.
+    /// Returns a reply for each of the entries with these ranks, beginning at one end, until they
+    /// have about `bytes_target`.
     fn entry_replies(
         &self,
         context: &Context<'_, '_>,
         ranks: Range<u64>,
         from: End,
-    ) -> Result<Vec<Reply>> {
-        let entries = self.tree.elements(context, ranks, from)?;
-        decode_entries(context, entries)
-    }
-
-    /// Like [`Self::entry_replies`], for as many of the oldest ones as have about `bytes_target`.
-    fn first_entry_replies(
-        &self,
-        context: &Context<'_, '_>,
-        ranks: Range<u64>,
         bytes_target: usize,
     ) -> Result<Vec<Reply>> {
         let entries = self
             .tree
-            .elements_within(context, ranks, End::Front, bytes_target)?;
-        decode_entries(context, entries)
+            .elements_within(context, ranks, from, bytes_target)?;
+
+        let work = entries.iter().map(|entry| decoding_work(&entry.value));
+        context.spend(work.sum())?;
+        Ok(entries.into_iter().map(decode_entry).collect())
     }
 
     /// Returns an entry's fields and values, in RESP; `None` if there is no such entry.
@@ -524,12 +525,6 @@ fn entry_reply(id: Id, fields: Option<&Bytes>) -> Reply {
 
 fn decode_entry(entry: Element) -> Reply {
     entry_reply(Id::of_key(&entry.key), Some(&entry.value))
-}
-
-fn decode_entries(context: &Context<'_, '_>, entries: Vec<Element>) -> Result<Vec<Reply>> {
-    let work = entries.iter().map(|entry| decoding_work(&entry.value));
-    context.spend(work.sum())?;
-    Ok(entries.into_iter().map(decode_entry).collect())
 }
 
 /// Returns the work of making a reply from an entry's fields, whose strings are not copied.

@@ -288,7 +288,7 @@ fn read_stream(
     let entries = match selection {
         Selection::Entries { after } => {
             let ranks = stream.ranks_after(context, Region::ENTRIES, after, options.count)?;
-            stream.first_entry_replies(context, ranks, options.bytes_target)?
+            stream.entry_replies(context, ranks, End::Front, options.bytes_target)?
         }
         Selection::History { reader, after } => {
             reader.find_group(context, &stream, key)?;
@@ -372,7 +372,7 @@ fn deliver_new(
     }
 
     let first_id = stream.edge_id(context, End::Front)?;
-    let entries = stream.first_entry_replies(context, ranks.clone(), options.bytes_target)?;
+    let entries = stream.entry_replies(context, ranks.clone(), End::Front, options.bytes_target)?;
     let delivered = ranks.start..ranks.start + entries.len() as u64;
 
     for id in stream.ids(context, delivered)? {
