@@ -14,7 +14,7 @@ use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
 use super::expiry::{self, NEVER, TimeForm};
-use super::members::{Member, Members, encode_score};
+use super::members::{Members, encode_score};
 use super::{list, string};
 use crate::arguments::{Words, double, integer};
 use crate::error::ensure;
@@ -59,22 +59,15 @@ pub(crate) fn dump(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result
     let encoded = match value.value_type() {
         ValueType::STRING => rdb::encode_string(&value.value),
         ValueType::List => rdb::encode_list(&list::all_elements(context, key)?),
-        ValueType::Set => rdb::encode_set(&all_members(context, key, ValueType::Set)?),
-        ValueType::Hash => rdb::encode_hash(&all_members(context, key, ValueType::Hash)?),
-        ValueType::Zset => rdb::encode_sorted_set(&all_members(context, key, ValueType::Zset)?),
+        value_type @ (ValueType::Set | ValueType::Hash | ValueType::Zset) => {
+            let members = Members::open(context, key, value_type)?.all(context)?;
+            rdb::encode_members(value_type, &members)
+        }
         ValueType::Stream => {
             return fail("DUMP does not support streams; read the entries with XRANGE instead");
         }
     };
     Ok(Reply::Bulk(append_footer(encoded)))
-}
-
-fn all_members(
-    context: &Context<'_, '_>,
-    key: &[u8],
-    value_type: ValueType,
-) -> Result<Vec<Member>> {
-    Members::open(context, key, value_type)?.all(context)
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`

@@ -74,28 +74,22 @@ pub(super) fn encode_list(elements: &[Bytes]) -> Vec<u8> {
     out
 }
 
-pub(super) fn encode_set(members: &[Member]) -> Vec<u8> {
-    let mut out = begin_collection(SET, members.len());
+/// Encodes a hash, a sorted set or a set.
+pub(super) fn encode_members(value_type: ValueType, members: &[Member]) -> Vec<u8> {
+    let rdb_type = match value_type {
+        ValueType::Hash => HASH,
+        ValueType::Zset => ZSET,
+        _ => SET,
+    };
+
+    let mut out = begin_collection(rdb_type, members.len());
     for member in members {
         write_string(&mut out, &member.name);
-    }
-    out
-}
-
-pub(super) fn encode_hash(fields: &[Member]) -> Vec<u8> {
-    let mut out = begin_collection(HASH, fields.len());
-    for field in fields {
-        write_string(&mut out, &field.name);
-        write_string(&mut out, &field.value);
-    }
-    out
-}
-
-pub(super) fn encode_sorted_set(members: &[Member]) -> Vec<u8> {
-    let mut out = begin_collection(ZSET, members.len());
-    for member in members {
-        write_string(&mut out, &member.name);
-        out.extend(decode_score(&member.value).to_le_bytes());
+        match rdb_type {
+            HASH => write_string(&mut out, &member.value),
+            ZSET => out.extend(decode_score(&member.value).to_le_bytes()),
+            _ => {}
+        }
     }
     out
 }
@@ -209,10 +203,8 @@ impl Decoder<'_, '_, '_> {
     }
 
     fn read_field(&mut self) -> Option<()> {
-        let name = self.next_string()?;
-        let value = self.next_string()?;
-        self.words.extend([name, value]);
-        Some(())
+        self.read_word()?;
+        self.read_word()
     }
 
     fn read_scored_member(&mut self) -> Option<()> {
