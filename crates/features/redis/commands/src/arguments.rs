@@ -47,10 +47,16 @@ pub(crate) fn integer_between(text: &[u8], min: i64, max: i64) -> Result<i64> {
     Ok(number)
 }
 
-/// Reads how many elements to pop.
-pub(crate) fn pop_count(text: &Bytes) -> Result<u64> {
-    let count = integer_at_least(text, 0, "value is out of range, must be positive")?;
-    Ok(count as u64)
+/// Reads the `[count]` with which a command that pops ends.
+pub(crate) fn pop_count(words: &[Bytes]) -> Result<Option<u64>> {
+    match words {
+        [] => Ok(None),
+        [text] => {
+            let count = integer_at_least(text, 0, "value is out of range, must be positive")?;
+            Ok(Some(count as u64))
+        }
+        _ => Err(Error::SYNTAX),
+    }
 }
 
 /// Returns the magnitude of a limit. Redis writes "no limit" as 0.

@@ -20,6 +20,7 @@ use hashbrown::HashMap;
 use crate::arguments::{lower, shown};
 use crate::commands::algebra::Operator::{Difference, Intersection, Union};
 use crate::commands::expiry::TimeForm::{Milliseconds, Seconds, UnixMilliseconds, UnixSeconds};
+use crate::commands::geo::search::Command;
 use crate::commands::zrange::By;
 use crate::commands::*;
 use crate::ranks::End::{Back, Front};
@@ -74,14 +75,14 @@ macro_rules! table {
 table! {
     "string" {
         "append" 3 Write, ONE => string::append;
-        "decr" 2 Write, ONE => string::add_constant(-1);
+        "decr" 2 Write, ONE => string::add(-1);
         "decrby" 3 Write, ONE => string::decrby;
         "get" 2 Read, ONE => string::get;
         "getdel" 2 Free, ONE => string::getdel;
         "getex" -2 Free, ONE => string::getex;
         "getrange" 4 Read, ONE => string::getrange;
         "getset" 3 Write, ONE => string::getset;
-        "incr" 2 Write, ONE => string::add_constant(1);
+        "incr" 2 Write, ONE => string::add(1);
         "incrby" 3 Write, ONE => string::incrby;
         "incrbyfloat" 3 Write, ONE => string::incrbyfloat;
         "lcs" -3 Read, TWO => lcs::lcs;
@@ -237,12 +238,12 @@ table! {
         "geodist" -4 Read, ONE => geo::geodist;
         "geohash" -2 Read, ONE => geo::geohash;
         "geopos" -2 Read, ONE => geo::geopos;
-        "georadius" -6 Write, ONE => geo::search::search;
-        "georadius_ro" -6 Read, ONE => geo::search::search;
-        "georadiusbymember" -5 Write, ONE => geo::search::search;
-        "georadiusbymember_ro" -5 Read, ONE => geo::search::search;
-        "geosearch" -7 Read, ONE => geo::search::search;
-        "geosearchstore" -8 Write, TWO => geo::search::search;
+        "georadius" -6 Write, ONE => geo::search::search(Command::Radius);
+        "georadius_ro" -6 Read, ONE => geo::search::search(Command::RadiusReadOnly);
+        "georadiusbymember" -5 Write, ONE => geo::search::search(Command::RadiusByMember);
+        "georadiusbymember_ro" -5 Read, ONE => geo::search::search(Command::RadiusByMemberReadOnly);
+        "geosearch" -7 Read, ONE => geo::search::search(Command::Search);
+        "geosearchstore" -8 Write, TWO => geo::search::search(Command::SearchStore);
     }
     "stream" {
         "xack" -4 Free, ONE => stream::pending::xack;

@@ -252,15 +252,12 @@ enum Operator {
 }
 
 impl Operator {
-    fn parse(word: &[u8]) -> Result<Operator> {
-        match lower(word).as_str() {
-            "and" => Ok(Operator::And),
-            "or" => Ok(Operator::Or),
-            "xor" => Ok(Operator::Xor),
-            "not" => Ok(Operator::Not),
-            _ => Err(Error::SYNTAX),
-        }
-    }
+    const KEYWORDS: [(&str, Operator); 4] = [
+        ("and", Operator::And),
+        ("or", Operator::Or),
+        ("xor", Operator::Xor),
+        ("not", Operator::Not),
+    ];
 
     /// Combines the sources, each of which counts as filled up with zeros to this length.
     fn apply(self, sources: &[Bytes], length: usize) -> Vec<u8> {
@@ -284,7 +281,7 @@ impl Operator {
 
 /// `BITOP <AND | OR | XOR | NOT> destination key [key ...]`
 pub(crate) fn bitop(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let operator = Operator::parse(&arguments[1])?;
+    let operator = one_of(&arguments[1], &Operator::KEYWORDS)?;
     let destination = &arguments[2];
     let source_keys = &arguments[3..];
     if operator == Operator::Not && source_keys.len() != 1 {

@@ -14,12 +14,11 @@ const SORTED_SET_ENDS: [(&str, End); 2] = [("min", End::Front), ("max", End::Bac
 
 /// `LPOP` and `RPOP`, each with `key [count]`
 pub(crate) fn list(context: &mut Context<'_, '_>, arguments: &[Bytes], end: End) -> Result<Reply> {
+    if arguments.len() > 3 {
+        return Err(Error::arity(&lower(&arguments[0])));
+    }
     let key = &arguments[1];
-    let count = match &arguments[2..] {
-        [] => None,
-        [count] => Some(pop_count(count)?),
-        _ => return Err(Error::arity(&lower(&arguments[0]))),
-    };
+    let count = pop_count(&arguments[2..])?;
 
     let popped = pop(context, key, ValueType::List, count.unwrap_or(1), end)?;
 
@@ -40,11 +39,7 @@ pub(crate) fn sorted(
     end: End,
 ) -> Result<Reply> {
     let key = &arguments[1];
-    let count = match &arguments[2..] {
-        [] => None,
-        [count] => Some(pop_count(count)?),
-        _ => return Err(Error::SYNTAX),
-    };
+    let count = pop_count(&arguments[2..])?;
 
     let Some(popped) = pop(context, key, ValueType::Zset, count.unwrap_or(1), end)? else {
         return Ok(Reply::EMPTY);

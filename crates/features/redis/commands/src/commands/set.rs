@@ -9,7 +9,7 @@ use cirrus_proto::v1::ValueType;
 use super::members::{Member, Members};
 use crate::arguments::pop_count;
 use crate::large::Shape;
-use crate::{Context, Error, Reply, Result};
+use crate::{Context, Reply, Result};
 
 /// Opens a key. If it is missing, the set is empty.
 fn open(context: &Context<'_, '_>, key: &[u8]) -> Result<Members> {
@@ -80,11 +80,7 @@ pub(crate) fn smove(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resul
 
 /// `SPOP key [count]`
 pub(crate) fn spop(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let count = match &arguments[2..] {
-        [] => None,
-        [count] => Some(pop_count(count)?),
-        _ => return Err(Error::SYNTAX),
-    };
+    let count = pop_count(&arguments[2..])?;
     let mut set = open(context, &arguments[1])?;
 
     let mut chosen = set.sample(context, count.unwrap_or(1) as i64)?;

@@ -409,8 +409,11 @@ pub(crate) fn setrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Re
     Ok(length.into())
 }
 
-/// Adds to the integer that a key holds, and replies with the sum. A missing key counts as 0.
-fn add(context: &mut Context<'_, '_>, key: &[u8], delta: i64) -> Result<Reply> {
+/// `INCR key` and `DECR key`
+///
+/// Adds to the integer that the key holds, and replies with the sum. A missing key counts as 0.
+pub(crate) fn add(context: &mut Context<'_, '_>, arguments: &[Bytes], delta: i64) -> Result<Reply> {
+    let key = &arguments[1];
     let old = context.get_string(key)?;
     let number = match &old {
         Some(old) => integer(&old.value)?,
@@ -422,19 +425,10 @@ fn add(context: &mut Context<'_, '_>, key: &[u8], delta: i64) -> Result<Reply> {
     Ok(sum.into())
 }
 
-/// `INCR key` and `DECR key`
-pub(crate) fn add_constant(
-    context: &mut Context<'_, '_>,
-    arguments: &[Bytes],
-    delta: i64,
-) -> Result<Reply> {
-    add(context, &arguments[1], delta)
-}
-
 /// `INCRBY key increment`
 pub(crate) fn incrby(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let delta = integer(&arguments[2])?;
-    add(context, &arguments[1], delta)
+    add(context, arguments, delta)
 }
 
 /// `DECRBY key decrement`
@@ -443,7 +437,7 @@ pub(crate) fn decrby(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resu
     let Some(delta) = decrement.checked_neg() else {
         return fail("decrement would overflow");
     };
-    add(context, &arguments[1], delta)
+    add(context, arguments, delta)
 }
 
 /// `INCRBYFLOAT key increment`

@@ -9,7 +9,7 @@ use super::{
     AXIS_BITS, EARTH_RADIUS_M, LATITUDE_MAX, LONGITUDE_MAX, Point, cell_of, distance_reply,
     interleave, parse_unit_m,
 };
-use crate::arguments::{Words, double_or, integer, lower, shown};
+use crate::arguments::{Words, double_or, integer, shown};
 use crate::commands::members::{Members, ScoredMember, encode_score};
 use crate::commands::zset;
 use crate::context::KEY_WORK;
@@ -31,8 +31,11 @@ use crate::{Context, Error, Reply, Result, fail};
 /// selection: [ASC | DESC] [COUNT count [ANY]]
 /// details:   [WITHCOORD] [WITHDIST] [WITHHASH]
 /// ```
-pub(crate) fn search(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let command = Command::from_name(&arguments[0]);
+pub(crate) fn search(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    command: Command,
+) -> Result<Reply> {
     let mut words = Words(&arguments[1..]);
     let mut options = Options::default();
     if command == Command::SearchStore {
@@ -80,7 +83,7 @@ fn store(
 
 /// The commands that search.
 #[derive(Clone, Copy, PartialEq)]
-enum Command {
+pub(crate) enum Command {
     Search,
     SearchStore,
     Radius,
@@ -90,17 +93,6 @@ enum Command {
 }
 
 impl Command {
-    fn from_name(name: &[u8]) -> Command {
-        match lower(name).as_str() {
-            "georadius" => Command::Radius,
-            "georadius_ro" => Command::RadiusReadOnly,
-            "georadiusbymember" => Command::RadiusByMember,
-            "georadiusbymember_ro" => Command::RadiusByMemberReadOnly,
-            "geosearchstore" => Command::SearchStore,
-            _ => Command::Search,
-        }
-    }
-
     /// The older forms have a centre and a radius right after the key, without keywords. Returns
     /// how they give that centre.
     fn positional_centre(self) -> Option<CentreKind> {
