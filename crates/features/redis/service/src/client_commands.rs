@@ -101,26 +101,16 @@ pub(crate) fn run_on_node(
     tenant: &Tenant,
     command: &RedisClientCommand,
 ) -> Result<RedisPeerResponse, Error> {
-    let sender = Sender {
-        tenant,
-        id: command.sender_id,
-    };
     let mut response = RedisPeerResponse::default();
     match (command.subcommand.as_str(), &command.arguments[..]) {
-        ("list", filters) => response.client_lines = list(&sender, filters)?,
-        ("kill", [address]) => response.affected_clients = kill_by_address(&sender, address),
-        ("kill", filters) => response.affected_clients = kill_by_filters(&sender, filters)?,
+        ("list", _) => response.client_lines = list(tenant, &select(tenant, command)?)?,
+        ("kill", [address]) => response.affected_clients = kill_by_address(tenant, address),
+        ("kill", _) => response.affected_clients = kill(&select(tenant, command)?),
         ("unblock", [id]) => response.affected_clients = unblock(tenant, id, b"timeout")?,
         ("unblock", [id, reason]) => response.affected_clients = unblock(tenant, id, reason)?,
         _ => return Err(Error::SYNTAX),
     }
     Ok(response)
-}
-
-/// The client that has sent a command, possibly to another node.
-struct Sender<'t> {
-    tenant: &'t Tenant,
-    id: u64,
 }
 
 /// Reads the name of a client, or the name or version of its library.
@@ -166,14 +156,11 @@ fn set_info(client: &Client, attribute: &[u8], value: &[u8]) -> Result<Reply, Er
 }
 
 /// `CLIENT LIST [filter ...]`
-fn list(sender: &Sender<'_>, filters: &[Bytes]) -> Result<BTreeMap<u64, String>, Error> {
-    let mut selection = Selection::default();
-    selection.add_filters(filters)?;
-
-    let limit = sender.tenant.backend.limits().call_reply_bytes;
+fn list(tenant: &Tenant, clients: &[Arc<Client>]) -> Result<BTreeMap<u64, String>, Error> {
+    let limit = tenant.backend.limits().call_reply_bytes;
     let mut lines = BTreeMap::new();
     let mut bytes = 0;
-    for client in selection.clients(sender) {
+    for client in clients {
         let line = client.describe();
         bytes += line.len();
         Failure::check_size(Reason::ResultTooLarge, "reply", bytes, limit)?;
@@ -183,30 +170,16 @@ fn list(sender: &Sender<'_>, filters: &[Bytes]) -> Result<BTreeMap<u64, String>,
 }
 
 /// `CLIENT KILL address`, the old form, which does not spare the client that sends it.
-fn kill_by_address(sender: &Sender<'_>, address: &[u8]) -> u64 {
-    let selection = Selection {
-        filters: vec![Filter::Address(lower(address))],
-        skips_own: false,
-    };
-
-    kill(sender, &selection)
+fn kill_by_address(tenant: &Tenant, address: &[u8]) -> u64 {
+    let address = lower(address);
+    let mut clients = tenant.clients();
+    clients.retain(|client| client.address == address);
+    kill(&clients)
 }
 
-/// `CLIENT KILL filter [filter ...]`
-fn kill_by_filters(sender: &Sender<'_>, filters: &[Bytes]) -> Result<u64, Error> {
-    let mut selection = Selection {
-        filters: Vec::new(),
-        skips_own: true,
-    };
-    selection.add_filters(filters)?;
-
-    Ok(kill(sender, &selection))
-}
-
-/// Returns how many clients were selected.
-fn kill(sender: &Sender<'_>, selection: &Selection) -> u64 {
-    let clients = selection.clients(sender);
-    for client in &clients {
+/// `CLIENT KILL filter [filter ...]`. Returns the number of clients.
+fn kill(clients: &[Arc<Client>]) -> u64 {
+    for client in clients {
         client.killed.notify_one();
     }
     clients.len() as u64
@@ -231,46 +204,37 @@ fn unblock(tenant: &Tenant, id: &[u8], reason: &[u8]) -> Result<u64, Error> {
     Ok(was_blocked.into())
 }
 
-/// The clients that LIST or KILL concerns: those that pass all filters.
-#[derive(Default)]
-struct Selection {
-    filters: Vec<Filter>,
-    /// Whether the client that sends the command is left out.
-    skips_own: bool,
-}
+/// Returns the clients that LIST or KILL concerns: those that pass all of its filters.
+fn select(tenant: &Tenant, command: &RedisClientCommand) -> Result<Vec<Arc<Client>>, Error> {
+    let mut clients = tenant.clients();
+    let mut skips_sender = command.subcommand == "kill";
 
-impl Selection {
-    fn add_filters(&mut self, arguments: &[Bytes]) -> Result<(), Error> {
-        let mut words = Words(arguments);
-        while let Some(keyword) = words.keyword() {
-            if keyword == "id" {
-                let ids = parse_ids(&mut words)?;
-                self.filters.push(Filter::Ids(ids));
-                continue;
-            }
-
-            let value = lower(words.value()?);
-            match keyword.as_str() {
-                "addr" => self.filters.push(Filter::Address(value)),
-                "type" => self.filters.push(Filter::of_type(&value)?),
-                "skipme" if value == "yes" => self.skips_own = true,
-                "skipme" if value == "no" => self.skips_own = false,
-                _ => return Err(Error::SYNTAX),
-            }
+    let mut words = Words(&command.arguments);
+    while let Some(keyword) = words.keyword() {
+        if keyword == "id" {
+            let ids = parse_ids(&mut words)?;
+            clients.retain(|client| ids.contains(&(client.id as i64)));
+            continue;
         }
-        Ok(())
+
+        let value = lower(words.value()?);
+        match (keyword.as_str(), value.as_str()) {
+            ("addr", _) => clients.retain(|client| client.address == value),
+            ("type", "normal") => clients.retain(|client| !client.is_subscriber()),
+            ("type", "pubsub") => clients.retain(|client| client.is_subscriber()),
+            // The links between Redis's masters and replicas do not exist here.
+            ("type", "master" | "replica" | "slave") => clients.clear(),
+            ("type", _) => return fail(format!("Unknown client type '{value}'")),
+            ("skipme", "yes") => skips_sender = true,
+            ("skipme", "no") => skips_sender = false,
+            _ => return Err(Error::SYNTAX),
+        }
     }
 
-    fn clients(&self, sender: &Sender<'_>) -> Vec<Arc<Client>> {
-        let mut clients = sender.tenant.clients();
-        for filter in &self.filters {
-            clients.retain(|client| filter.accepts(client));
-        }
-        if self.skips_own {
-            clients.retain(|client| client.id != sender.id);
-        }
-        clients
+    if skips_sender {
+        clients.retain(|client| client.id != command.sender_id);
     }
+    Ok(clients)
 }
 
 /// Reads all numbers that come next, of which there must be at least one.
@@ -287,34 +251,4 @@ fn parse_ids(words: &mut Words<'_>) -> Result<BTreeSet<i64>, Error> {
         words.value()?;
     }
     Ok(ids)
-}
-
-enum Filter {
-    Ids(BTreeSet<i64>),
-    Address(String),
-    Subscribers,
-    NonSubscribers,
-    /// The links between Redis's masters and replicas, which do not exist here.
-    Replication,
-}
-
-impl Filter {
-    fn of_type(name: &str) -> Result<Filter, Error> {
-        match name {
-            "normal" => Ok(Filter::NonSubscribers),
-            "pubsub" => Ok(Filter::Subscribers),
-            "master" | "replica" | "slave" => Ok(Filter::Replication),
-            _ => fail(format!("Unknown client type '{name}'")),
-        }
-    }
-
-    fn accepts(&self, client: &Client) -> bool {
-        match self {
-            Filter::Ids(ids) => ids.contains(&(client.id as i64)),
-            Filter::Address(address) => client.address == *address,
-            Filter::Subscribers => client.is_subscriber(),
-            Filter::NonSubscribers => !client.is_subscriber(),
-            Filter::Replication => false,
-        }
-    }
 }
