@@ -152,9 +152,9 @@ async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<LoggedIn, Clos
 /// Tries the credentials in a request or, if it has none, those of the connection.
 async fn log_in_with(request: Request, login: &dyn Login) -> Result<LoggedIn, Error> {
     let command = Command::new(request)?;
-    let handshake = Handshake::read(&command, login).await?;
+    let verified = Handshake::parse(&command)?.verify(login).await?;
 
-    let backend = match handshake.backend {
+    let backend = match verified {
         Some(backend) => backend,
         None => match login.log_in(None).await {
             Ok(backend) => backend,
@@ -750,11 +750,12 @@ impl<'c> Connection<'c> {
 
     /// `AUTH` and `HELLO`
     async fn shake_hands(&mut self, command: &Command) -> Result<Reply, Error> {
-        let handshake = Handshake::read(command, self.login).await?;
+        let handshake = Handshake::parse(command)?;
+        let verified = handshake.verify(self.login).await?;
         // A new session begins in RESP2, so the current version is read first.
         let resp3 = handshake.resp3.unwrap_or(self.session.resp3);
 
-        if let Some(backend) = handshake.backend
+        if let Some(backend) = verified
             && backend.caller() != self.session.backend().caller()
         {
             self.change_caller(backend)?;

@@ -12,41 +12,27 @@ use crate::client_commands;
 use crate::command::Command;
 
 /// What a command changes about its connection. Any command but AUTH and HELLO changes nothing.
-pub(crate) struct Handshake {
-    pub(crate) backend: Option<Arc<dyn Backend>>,
+#[derive(Default)]
+pub(crate) struct Handshake<'a> {
+    credentials: Option<Credentials<'a>>,
     pub(crate) resp3: Option<bool>,
     pub(crate) client_name: Option<String>,
 }
 
-impl Handshake {
-    /// Verifies the credentials, if the command has any.
-    pub(crate) async fn read(command: &Command, login: &dyn Login) -> Result<Handshake, Error> {
-        let options = match command.spec.name {
-            "auth" => Options::parse_auth(command.arguments())?,
-            "hello" => Options::parse_hello(command.arguments())?,
-            _ => Options::default(),
-        };
+struct Credentials<'a> {
+    name: &'a [u8],
+    password: &'a [u8],
+}
 
-        let backend = match options.credentials {
-            Some(credentials) => Some(credentials.verify(login).await?),
-            None => None,
-        };
-        Ok(Handshake {
-            backend,
-            resp3: options.resp3,
-            client_name: options.client_name,
-        })
+impl<'a> Handshake<'a> {
+    pub(crate) fn parse(command: &'a Command) -> Result<Self, Error> {
+        match command.spec.name {
+            "auth" => Handshake::parse_auth(command.arguments()),
+            "hello" => Handshake::parse_hello(command.arguments()),
+            _ => Ok(Handshake::default()),
+        }
     }
-}
 
-#[derive(Default)]
-struct Options<'a> {
-    credentials: Option<Credentials<'a>>,
-    resp3: Option<bool>,
-    client_name: Option<String>,
-}
-
-impl<'a> Options<'a> {
     /// `AUTH [name] password`
     fn parse_auth(arguments: &'a [Bytes]) -> Result<Self, Error> {
         let credentials = match arguments {
@@ -57,20 +43,20 @@ impl<'a> Options<'a> {
             [name, password] => Credentials { name, password },
             _ => return Err(Error::SYNTAX),
         };
-        Ok(Options {
+        Ok(Handshake {
             credentials: Some(credentials),
-            ..Options::default()
+            ..Handshake::default()
         })
     }
 
     /// `HELLO [version [AUTH name password] [SETNAME name]]`
     fn parse_hello(arguments: &'a [Bytes]) -> Result<Self, Error> {
-        let mut options = Options::default();
+        let mut handshake = Handshake::default();
         let Some((version, rest)) = arguments.split_first() else {
-            return Ok(options);
+            return Ok(handshake);
         };
 
-        options.resp3 = match integer(version) {
+        handshake.resp3 = match integer(version) {
             Ok(2) => Some(false),
             Ok(3) => Some(true),
             Ok(_) => return Err(Error::Reply("NOPROTO unsupported protocol version".into())),
@@ -84,28 +70,29 @@ impl<'a> Options<'a> {
                 "auth" if remaining.len() >= 2 => {
                     let name = words.value()?;
                     let password = words.value()?;
-                    options.credentials = Some(Credentials { name, password });
+                    handshake.credentials = Some(Credentials { name, password });
                 }
                 "setname" if !remaining.is_empty() => {
                     let name = client_commands::parse_name(words.value()?)?;
-                    options.client_name = Some(name);
+                    handshake.client_name = Some(name);
                 }
                 _ => return fail(format!("Syntax error in HELLO option '{keyword}'")),
             }
         }
-        Ok(options)
+        Ok(handshake)
     }
-}
 
-struct Credentials<'a> {
-    name: &'a [u8],
-    password: &'a [u8],
-}
+    /// Verifies the credentials. Returns `None` if the command has none.
+    pub(crate) async fn verify(
+        &self,
+        login: &dyn Login,
+    ) -> Result<Option<Arc<dyn Backend>>, Error> {
+        let Some(Credentials { name, password }) = self.credentials else {
+            return Ok(None);
+        };
 
-impl Credentials<'_> {
-    async fn verify(self, login: &dyn Login) -> Result<Arc<dyn Backend>, Error> {
-        match login.log_in(Some([self.name, self.password])).await {
-            Ok(backend) => Ok(backend),
+        match login.log_in(Some([name, password])).await {
+            Ok(backend) => Ok(Some(backend)),
             Err(failure) if failure.reason == Reason::Unauthenticated => {
                 let text = format!(
                     "WRONGPASS invalid username-password pair or user is disabled. ({})",
