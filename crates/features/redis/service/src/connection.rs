@@ -42,7 +42,7 @@ use crate::feeds::Feed;
 use crate::handshake::Handshake;
 use crate::lanes::PendingUnit;
 use crate::metering::{measured, pause};
-use crate::pipeline::{LocalReply, Pipeline, PreparedUnit, ReplyShape};
+use crate::pipeline::{LocalReply, Pipeline, ReplyShape};
 use crate::refusal::{BadRequest, BadRequestKind};
 use crate::scripts::{CompiledScripts, NewScript};
 use crate::service::Service;
@@ -358,10 +358,10 @@ impl<'c> Connection<'c> {
             Action::SendToShard => {
                 let commands = std::slice::from_ref(&command);
                 match self.session.prepare(commands, Routing::Redirect).await {
-                    Ok(prepared) if command.spec.blocks => {
-                        Box::pin(self.run_blocking(command, prepared.pending)).await?;
+                    Ok(pending) if command.spec.blocks => {
+                        Box::pin(self.run_blocking(command, pending)).await?;
                     }
-                    Ok(prepared) => self.pipeline.push(prepared),
+                    Ok(pending) => self.pipeline.push(pending, ReplyShape::default()),
                     Err(error) => self.reply(Err(error)),
                 }
             }
@@ -471,28 +471,29 @@ impl<'c> Connection<'c> {
     async fn execute_transaction(&mut self) -> Result<(), Closed> {
         let transaction = std::mem::take(&mut self.transaction);
         self.session.client.details.lock().is_in_transaction = false;
-        let prepared = match transaction.prepare(&self.session).await {
-            Ok(prepared) => prepared,
+        let mut pending = match transaction.prepare(&self.session).await {
+            Ok(pending) => pending,
             Err(error) => {
                 self.reply(Err(error));
                 return Ok(());
             }
         };
 
+        let mut shape = ReplyShape {
+            is_transaction: true,
+            local_replies: Vec::new(),
+        };
+
         let commands = transaction.commands();
         let needs_node =
             |command: &Command| command.is_local() || command.spec.name == "script|load";
         if !commands.iter().any(needs_node) {
-            self.pipeline.push(prepared);
+            self.pipeline.push(pending, shape);
             return Ok(());
         }
 
         // The shard goes first, since an aborted transaction must have no effect on this node
         // either.
-        let PreparedUnit {
-            mut pending,
-            mut shape,
-        } = prepared;
         if let Some(work) = &mut pending.peer_work {
             work.skip_new_scripts();
         }

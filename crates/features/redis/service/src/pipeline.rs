@@ -14,12 +14,6 @@ use crate::socket::{Closed, Socket};
 /// An empty pipeline keeps room for this many units.
 const IDLE_CAPACITY: usize = 16;
 
-/// A command or a transaction that is ready for its shard.
-pub(crate) struct PreparedUnit {
-    pub(crate) pending: PendingUnit,
-    pub(crate) shape: ReplyShape,
-}
-
 /// How a unit's result becomes the client's reply.
 #[derive(Default)]
 pub(crate) struct ReplyShape {
@@ -106,11 +100,11 @@ impl Pipeline {
         }
     }
 
-    pub(crate) fn push(&mut self, prepared: PreparedUnit) {
-        self.bytes += prepared.pending.unit.commands.len();
-        self.units.push(prepared.pending);
+    pub(crate) fn push(&mut self, pending: PendingUnit, shape: ReplyShape) {
+        self.bytes += pending.unit.commands.len();
+        self.units.push(pending);
         self.slots.push_back(ReplySlot {
-            shape: prepared.shape,
+            shape,
             later_replies: Vec::new(),
         });
     }

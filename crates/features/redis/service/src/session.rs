@@ -13,7 +13,6 @@ use crate::cluster::Routing;
 use crate::command::Command;
 use crate::lanes::{PendingUnit, Target};
 use crate::peer_work::UnitNeeds;
-use crate::pipeline::{PreparedUnit, ReplyShape};
 use crate::service::Service;
 use crate::tenant::Tenant;
 
@@ -90,7 +89,7 @@ impl Session {
         &self,
         commands: &[Command],
         routing: Routing,
-    ) -> Result<PreparedUnit, Error> {
+    ) -> Result<PendingUnit, Error> {
         let mut needs = UnitNeeds::default();
         for (index, command) in commands.iter().enumerate() {
             needs.note(&self.tenant, index, command)?;
@@ -107,7 +106,7 @@ impl Session {
         };
 
         let kinds = commands.iter().map(|command| command.spec.kind);
-        let pending = PendingUnit {
+        Ok(PendingUnit {
             target: Target {
                 prefix: self.prefix.clone(),
                 shard_id,
@@ -122,9 +121,7 @@ impl Session {
             },
             scripts: needs.scripts,
             peer_work: needs.peer_work,
-        };
-        let shape = ReplyShape::default();
-        Ok(PreparedUnit { pending, shape })
+        })
     }
 
     /// Finds the shard of some commands in a Redis Cluster.

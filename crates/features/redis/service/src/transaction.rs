@@ -12,7 +12,8 @@ use cirrus_redis_commands::{Error, Reply, fail, names};
 use crate::backend::Backend;
 use crate::cluster::Routing;
 use crate::command::Command;
-use crate::pipeline::PreparedUnit;
+use crate::lanes::PendingUnit;
+use crate::pipeline::ReplyShape;
 use crate::session::Session;
 
 /// What each word and each watched key counts as, besides its length.
@@ -119,7 +120,7 @@ impl Transaction {
         command: &Command,
     ) -> Result<Reply, Error> {
         let commands = std::slice::from_ref(command);
-        let PreparedUnit { pending, shape } = session.prepare(commands, Routing::Redirect).await?;
+        let pending = session.prepare(commands, Routing::Redirect).await?;
 
         // The watch counts as lost until all its tokens are stored, which covers each early return.
         let had_lost_watch = self.has_lost_watch;
@@ -132,7 +133,7 @@ impl Transaction {
                  transaction again",
             );
         };
-        let tokens = match Reply::decode(&shape.reply(result)) {
+        let tokens = match Reply::decode(&ReplyShape::default().reply(result)) {
             Some((Reply::Array(tokens), _)) => tokens,
             Some((refusal, _)) => return Ok(refusal),
             None => {
@@ -151,18 +152,14 @@ impl Transaction {
     }
 
     /// Returns the unit for EXEC.
-    pub(crate) async fn prepare(&self, session: &Session) -> Result<PreparedUnit, Error> {
+    pub(crate) async fn prepare(&self, session: &Session) -> Result<PendingUnit, Error> {
         if self.is_spoiled || self.has_lost_watch {
             return Err(Error::Reply(
                 "EXECABORT Transaction discarded because of previous errors.".into(),
             ));
         }
 
-        let PreparedUnit {
-            mut pending,
-            mut shape,
-        } = session.prepare(self.commands(), Routing::Forward).await?;
-        shape.is_transaction = true;
+        let mut pending = session.prepare(self.commands(), Routing::Forward).await?;
         for (key, token) in &self.watched {
             let watch = RedisWatch {
                 key: key.clone(),
@@ -182,6 +179,6 @@ impl Transaction {
                 .await?;
             pending.key = key.clone();
         }
-        Ok(PreparedUnit { pending, shape })
+        Ok(pending)
     }
 }
