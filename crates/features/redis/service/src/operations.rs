@@ -65,13 +65,25 @@ impl Operation for AskReplyHolder<'_> {
         gateway: &Gateway,
         context: &RequestContext,
     ) -> Result<Routed<v1::RedisResult>, Failure> {
-        let AskReplyHolder(peers, request) = self;
-        let result = ask_reply_holder(peers, gateway, context, request).await?;
+        let AskReplyHolder(peers, mut request) = self;
+
+        // The holder checks the other keys. Closing needs no right, so a refused reply is freed,
+        // too.
+        if request.part_index.is_some() {
+            let rights = gateway.shards.rights();
+            rights.check_quietly(&rights.policy(), &context.caller, |check| {
+                check(Action::Read, Resource::Key(&request.key))
+            })?;
+        }
+
+        request.caller = Some(context.caller.clone());
+        let result = peers.ask_reply_holder(request, context.deadline).await?;
         Ok(Routed::anywhere(result))
     }
 }
 
-/// Counts the keys with a prefix.
+/// Counts the keys with a prefix. It asks the shards that have the request's slots. That is one,
+/// unless it was split just now.
 #[derive(Clone)]
 pub(crate) struct Count(pub(crate) CountKeys);
 
@@ -88,58 +100,29 @@ impl Operation for Count {
         context: &RequestContext,
     ) -> Result<Routed<KeyCount>, Failure> {
         let Count(request) = self;
-        Ok(Routed::anywhere(
-            count_keys(gateway, context, request).await?,
-        ))
-    }
-}
+        let wanted = request.slots.unwrap_or(v1::SlotRange::ALL);
+        let shards = Vec::from_iter(gateway.shards.router().shard_map()?.shards());
+        let mut total = KeyCount::default();
+        for (shard_id, slots) in shards {
+            let first = slots.first.max(wanted.first);
+            let last = slots.last.min(wanted.last);
+            if first > last {
+                continue;
+            }
 
-async fn ask_reply_holder(
-    peers: &RedisPeers,
-    gateway: &Gateway,
-    context: &RequestContext,
-    mut request: RedisReplyRequest,
-) -> Result<v1::RedisResult, Failure> {
-    // The holder checks the other keys. Closing needs no right, so a refused reply is freed, too.
-    if request.part_index.is_some() {
-        let rights = gateway.shards.rights();
-        rights.check_quietly(&rights.policy(), &context.caller, |check| {
-            check(Action::Read, Resource::Key(&request.key))
-        })?;
-    }
-
-    request.caller = Some(context.caller.clone());
-    peers.ask_reply_holder(request, context.deadline).await
-}
-
-/// Asks the shards that have the request's slots. That is one, unless it was split just now.
-async fn count_keys(
-    gateway: &Gateway,
-    context: &RequestContext,
-    request: CountKeys,
-) -> Result<KeyCount, Failure> {
-    let wanted = request.slots.unwrap_or(v1::SlotRange::ALL);
-    let shards = Vec::from_iter(gateway.shards.router().shard_map()?.shards());
-    let mut total = KeyCount::default();
-    for (shard_id, slots) in shards {
-        let first = slots.first.max(wanted.first);
-        let last = slots.last.min(wanted.last);
-        if first > last {
-            continue;
+            let part = query::Kind::CountKeys(CountKeys {
+                prefix: request.prefix.clone(),
+                slots: Some(v1::SlotRange { first, last }),
+            });
+            let consistency = v1::ReadConsistency::Linearizable.into();
+            let answer = gateway
+                .shards
+                .query(context, shard_id, part, consistency)
+                .await?;
+            total += answer.typed::<KeyCount>()?.value;
         }
-
-        let part = query::Kind::CountKeys(CountKeys {
-            prefix: request.prefix.clone(),
-            slots: Some(v1::SlotRange { first, last }),
-        });
-        let consistency = v1::ReadConsistency::Linearizable.into();
-        let answer = gateway
-            .shards
-            .query(context, shard_id, part, consistency)
-            .await?;
-        total += answer.typed::<KeyCount>()?.value;
+        Ok(Routed::anywhere(total))
     }
-    Ok(total)
 }
 
 async fn execute(
