@@ -6,7 +6,7 @@
 //! and read it again if the call's own writes made it stale (`pages.rs`).
 
 use bytes::Bytes;
-use cirrus_lua::extension::{Access, Answer, Operation, Raised, flat_pairs, one, string};
+use cirrus_lua::extension::{Access, Answer, Operation, Raised, one, string};
 use mlua::{Lua, Value};
 
 use super::pages::{PageRequest, Space};
@@ -19,19 +19,9 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation::internal("text", 1..=1, 1, text),
 ];
 
-/// The position of an iteration over all keys.
-#[derive(Default)]
-pub(crate) enum Cursor {
-    /// The iteration has not begun or has reached the end, so there is no next key.
-    #[default]
-    Idle,
-    /// The iteration continues at this key or, if it does not exist, at the first key after it.
-    At(Bytes),
-}
-
 /// `_iterinit()`: begins the iteration with the first key. Returns true.
 fn iterator_init(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    access.state::<State>()?.iterator = Cursor::At(Bytes::new());
+    jump(access, Bytes::new())?;
     one(Value::Boolean(true))
 }
 
@@ -46,13 +36,13 @@ fn iterator_next(access: &mut Access<'_, '_>, lua: &Lua, _arguments: &[Value]) -
 
 /// Begins the iteration at a key.
 pub(super) fn jump(access: &mut Access<'_, '_>, key: Bytes) -> Result<(), Raised> {
-    access.state::<State>()?.iterator = Cursor::At(key);
+    access.state::<State>()?.iterator = Some(key);
     Ok(())
 }
 
 /// Returns the iteration's next key and value, and moves the cursor past them.
 pub(super) fn advance(access: &mut Access<'_, '_>) -> Result<Option<(Bytes, Bytes)>, Raised> {
-    let Cursor::At(start) = &access.state::<State>()?.iterator else {
+    let Some(start) = &access.state::<State>()?.iterator else {
         return Ok(None);
     };
     let start = start.clone();
@@ -64,19 +54,13 @@ pub(super) fn advance(access: &mut Access<'_, '_>) -> Result<Option<(Bytes, Byte
         Ok(false)
     })?;
 
-    access.state::<State>()?.iterator = match &found {
-        Some((key, _)) => Cursor::At(successor(key)),
-        None => Cursor::Idle,
-    };
+    access.state::<State>()?.iterator = found.as_ref().map(|(key, _)| successor(key));
     Ok(found)
 }
 
 /// Returns the smallest key that is greater than `key`.
 fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    Bytes::from(next)
+    [key, &[0]].concat().into()
 }
 
 /// `page([after, pairs, previous])`: returns up to `pairs` pairs, beginning with the first key
@@ -98,12 +82,7 @@ fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         Ok(request.has_room(found.len(), bytes))
     })?;
 
-    let pairs = flat_pairs(lua, &found)?;
-
-    let last_key = found.pop().map(|(key, _)| key).unwrap_or_default();
-    let pages = &mut access.state::<State>()?.pages;
-    let number = pages.enter(request.previous, Space::Keys, request.after, last_key);
-    Ok((Value::Table(pairs), Value::Number(number as f64)))
+    request.answer(access, lua, Space::Keys, found)
 }
 
 /// `text(value)`: converts a string or number to the string that would be stored. Returns nil for

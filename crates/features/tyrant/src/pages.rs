@@ -7,7 +7,7 @@
 //! that key yet.
 
 use bytes::Bytes;
-use cirrus_lua::extension::{Access, Answer, Operation, Raised, integer, one, text};
+use cirrus_lua::extension::{Access, Answer, Operation, Raised, flat_pairs, integer, one, text};
 use mlua::{Lua, Value};
 
 use crate::state::State;
@@ -68,13 +68,7 @@ impl Page {
 impl Pages {
     /// Starts to track a page that a loop has read, instead of that loop's page `previous`.
     /// Returns the new page's number.
-    pub(super) fn enter(
-        &mut self,
-        previous: i64,
-        space: Space,
-        after: Option<Bytes>,
-        last: Bytes,
-    ) -> i64 {
+    fn enter(&mut self, previous: i64, space: Space, after: Option<Bytes>, last: Bytes) -> i64 {
         self.leave(previous);
         if self.watched.len() == WATCHED_MAX {
             // This is safe, since a page that is not tracked counts as stale.
@@ -131,7 +125,7 @@ pub(super) struct PageRequest {
     /// Maximum number of pairs.
     pub(super) pairs: usize,
     /// The number of the loop's previous page, or [`NO_PAGE`].
-    pub(super) previous: i64,
+    previous: i64,
 }
 
 impl PageRequest {
@@ -157,6 +151,23 @@ impl PageRequest {
     /// Whether a page with this many pairs and bytes may get another pair.
     pub(super) fn has_room(&self, pairs: usize, bytes: usize) -> bool {
         pairs < self.pairs && bytes < PAGE_BYTES
+    }
+
+    /// Starts to track the page that was read. Returns its pairs, as an array of alternating keys
+    /// and values, and its number.
+    pub(super) fn answer(
+        self,
+        access: &mut Access<'_, '_>,
+        lua: &Lua,
+        space: Space,
+        mut found: Vec<(Bytes, Bytes)>,
+    ) -> Answer {
+        let pairs = flat_pairs(lua, &found)?;
+
+        let last_key = found.pop().map(|(key, _)| key).unwrap_or_default();
+        let pages = &mut access.state::<State>()?.pages;
+        let number = pages.enter(self.previous, space, self.after, last_key);
+        Ok((Value::Table(pairs), Value::Number(number as f64)))
     }
 }
 

@@ -4,8 +4,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_kv::Transaction;
-use cirrus_kv::stash as stored;
+use cirrus_kv::{Transaction, stash as stored};
 use cirrus_lua::extension::{Access, Answer, Operation, expect_text, one, string};
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Value};
@@ -142,14 +141,5 @@ fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         },
     )?;
 
-    let pairs = lua.create_table()?;
-    for (key, value) in &found {
-        pairs.raw_push(lua.create_string(key)?)?;
-        pairs.raw_push(lua.create_string(value)?)?;
-    }
-
-    let last_key = found.pop().map(|(key, _)| key).unwrap_or_default();
-    let pages = &mut access.state::<State>()?.pages;
-    let number = pages.enter(request.previous, Space::Stash, request.after, last_key);
-    Ok((Value::Table(pairs), Value::Number(number as f64)))
+    request.answer(access, lua, Space::Stash, found)
 }

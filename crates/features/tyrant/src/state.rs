@@ -1,16 +1,17 @@
 //! What Tokyo Tyrant's functions keep in the memory of a runtime.
 
+use bytes::Bytes;
 use cirrus_lua::extension::ExtensionState;
 
-use crate::iteration::Cursor;
 use crate::pages::{Pages, Space};
 use crate::regex::Pattern;
 
 /// The data of the running call.
 #[derive(Default)]
 pub(crate) struct State {
-    /// The position from which `_iternext` continues.
-    pub(crate) iterator: Cursor,
+    /// `_iternext` continues at this key or, if it does not exist, at the first key after it.
+    /// `None` if the iteration has not begun, or has reached the end.
+    pub(crate) iterator: Option<Bytes>,
     /// The pattern that `_regex` compiled last.
     pub(crate) pattern: Option<Pattern>,
     /// The pages of pairs that the call's loops have read in advance. Each write to a key or to the
