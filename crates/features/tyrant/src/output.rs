@@ -79,9 +79,9 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Replaces the first byte, which must exist.
-    pub(super) fn set_first(&mut self, byte: u8) {
-        self.bytes[0] = byte;
+    /// Sets these bits in the first byte, which must exist.
+    pub(super) fn set_bits_of_first(&mut self, bits: u8) {
+        self.bytes[0] |= bits;
     }
 
     pub(super) fn bytes(&self) -> &[u8] {

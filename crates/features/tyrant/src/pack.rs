@@ -13,7 +13,7 @@
 //! `_pack` skips a number, and `_unpack` returns no number. Numbers are doubles, so integers beyond
 //! 2^53 are rounded.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use cirrus_lua::extension::{
     Access, Answer, MANY, Operation, Raised, check_budget, expect_text, list, one, string,
 };
@@ -149,19 +149,19 @@ fn push_unpacked(
 /// Reads a number in the format `letter`. Returns `None` if there are too few bytes.
 fn take_number(letter: u8, unread: &mut &[u8]) -> Option<f64> {
     Some(match letter {
-        b'c' => f64::from(i8::from_le_bytes(take_bytes(unread)?)),
-        b'C' => f64::from(u8::from_le_bytes(take_bytes(unread)?)),
-        b's' => f64::from(i16::from_le_bytes(take_bytes(unread)?)),
-        b'S' => f64::from(u16::from_le_bytes(take_bytes(unread)?)),
-        b'i' => f64::from(i32::from_le_bytes(take_bytes(unread)?)),
-        b'I' => f64::from(u32::from_le_bytes(take_bytes(unread)?)),
-        b'l' => i64::from_le_bytes(take_bytes(unread)?) as f64,
-        b'L' => u64::from_le_bytes(take_bytes(unread)?) as f64,
-        b'f' | b'F' => f64::from(f32::from_le_bytes(take_bytes(unread)?)),
-        b'd' | b'D' => f64::from_le_bytes(take_bytes(unread)?),
-        b'n' => f64::from(u16::from_be_bytes(take_bytes(unread)?)),
-        b'N' => f64::from(u32::from_be_bytes(take_bytes(unread)?)),
-        b'M' => u64::from_be_bytes(take_bytes(unread)?) as f64,
+        b'c' => f64::from(unread.try_get_i8().ok()?),
+        b'C' => f64::from(unread.try_get_u8().ok()?),
+        b's' => f64::from(unread.try_get_i16_le().ok()?),
+        b'S' => f64::from(unread.try_get_u16_le().ok()?),
+        b'i' => f64::from(unread.try_get_i32_le().ok()?),
+        b'I' => f64::from(unread.try_get_u32_le().ok()?),
+        b'l' => unread.try_get_i64_le().ok()? as f64,
+        b'L' => unread.try_get_u64_le().ok()? as f64,
+        b'f' | b'F' => f64::from(unread.try_get_f32_le().ok()?),
+        b'd' | b'D' => unread.try_get_f64_le().ok()?,
+        b'n' => f64::from(unread.try_get_u16().ok()?),
+        b'N' => f64::from(unread.try_get_u32().ok()?),
+        b'M' => unread.try_get_u64().ok()? as f64,
         b'w' | b'W' => take_ber(unread)? as f64,
         _ => return None,
     })
@@ -171,7 +171,7 @@ fn take_number(letter: u8, unread: &mut &[u8]) -> Option<f64> {
 fn take_ber(unread: &mut &[u8]) -> Option<u64> {
     let mut number: u64 = 0;
     loop {
-        let [byte] = take_bytes(unread)?;
+        let byte = unread.try_get_u8().ok()?;
         number = number << 7 | u64::from(byte & !BER_CONTINUES);
 
         let is_last = byte & BER_CONTINUES == 0;
@@ -179,12 +179,6 @@ fn take_ber(unread: &mut &[u8]) -> Option<u64> {
             return Some(number);
         }
     }
-}
-
-fn take_bytes<const N: usize>(unread: &mut &[u8]) -> Option<[u8; N]> {
-    let (first, rest) = unread.split_first_chunk()?;
-    *unread = rest;
-    Some(*first)
 }
 
 /// Returns the letters of a format, each with its count.
@@ -213,10 +207,8 @@ fn take_count(format: &mut &[u8]) -> usize {
     let (digits, tail) = format.split_at(length);
     *format = tail;
 
-    let mut count: usize = 0;
-    for digit in digits {
-        let value = usize::from(digit - b'0');
-        count = count.saturating_mul(10).saturating_add(value);
-    }
-    count
+    // Digits only fail to parse if their number is too large.
+    String::from_utf8_lossy(digits)
+        .parse()
+        .unwrap_or(usize::MAX)
 }

@@ -34,7 +34,6 @@ pub(super) fn encode(
         output,
         last: 0,
         used: HEAD_BITS,
-        head: None,
     };
 
     for unit in data.chunks(UNIT_BYTES) {
@@ -183,8 +182,6 @@ struct BitWriter<'a, 'b> {
     last: u8,
     /// Number of used bits in `last`.
     used: u32,
-    /// The first byte of the output, once it is written. Its header is only filled in at the end.
-    head: Option<u8>,
 }
 
 impl BitWriter<'_, '_> {
@@ -201,9 +198,6 @@ impl BitWriter<'_, '_> {
             return Ok(());
         }
 
-        if self.head.is_none() {
-            self.head = Some(self.last);
-        }
         self.output.push(self.last)?;
         self.last = 0;
         self.used = 0;
@@ -228,15 +222,8 @@ impl BitWriter<'_, '_> {
         // The header cannot hold an 8, so a full byte is followed by an empty one.
         self.flush_full_byte()?;
 
-        let header = self.used as u8;
-        match self.head {
-            Some(first_byte) => {
-                self.output.push(self.last)?;
-                self.output.set_first(first_byte | header);
-            }
-            // The last byte is also the first.
-            None => self.output.push(self.last | header)?,
-        }
+        self.output.push(self.last)?;
+        self.output.set_bits_of_first(self.used as u8);
         Ok(())
     }
 }
