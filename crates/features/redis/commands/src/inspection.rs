@@ -57,9 +57,7 @@ pub fn visit_commands(request: &RedisExecute, mut visit: impl FnMut(Kind, &[Byte
 
 /// Returns the name of the first command, without reading its arguments, which may be huge.
 pub fn first_command_name(commands: &[u8]) -> String {
-    // In an array, the number of words and the first word's length come before the name.
-    let position = if request::is_array(commands) { 2 } else { 0 };
-    let head = String::from_utf8_lossy(&commands[..commands.len().min(HEAD_BYTES)]);
-    let name = head.split_ascii_whitespace().nth(position).unwrap_or("?");
+    let head = &commands[..commands.len().min(HEAD_BYTES)];
+    let name = String::from_utf8_lossy(request::command_name(head).unwrap_or(b"?"));
     name.to_ascii_uppercase().escape_default().to_string()
 }

@@ -65,6 +65,14 @@ pub(crate) fn is_array(request: &[u8]) -> bool {
     request.first() == Some(&b'*')
 }
 
+/// Returns the name of the command that begins with these bytes, which need not be complete.
+pub(crate) fn command_name(head: &[u8]) -> Option<&[u8]> {
+    // In an array, the number of words and the first word's length come before the name.
+    let position = if is_array(head) { 2 } else { 0 };
+    let words = head.split(u8::is_ascii_whitespace);
+    words.filter(|word| !word.is_empty()).nth(position)
+}
+
 /// The line with which an array or a bulk string begins, such as `*3` or `$5`.
 #[derive(Clone, Copy)]
 pub(crate) struct Header {

@@ -3,7 +3,9 @@
 use bytes::{Buf as _, BytesMut};
 
 use crate::Result;
-use crate::request::{Header, LINE_BYTES_MAX, check_word_marker, is_array, malformed};
+use crate::request::{
+    Header, LINE_BYTES_MAX, check_word_marker, command_name, is_array, malformed,
+};
 
 /// This much of a request is kept, which is enough for two headers and the name of a command.
 const HEAD_BYTES: usize = 96;
@@ -70,12 +72,7 @@ impl Skipper {
 
     /// Returns the name of the command that was skipped.
     pub fn command_name(&self) -> &[u8] {
-        let headers = if is_array(&self.head) { 2 } else { 0 };
-        let words = self.head.split(u8::is_ascii_whitespace);
-        words
-            .filter(|word| !word.is_empty())
-            .nth(headers)
-            .unwrap_or_default()
+        command_name(&self.head).unwrap_or_default()
     }
 
     fn discard(&mut self, input: &mut BytesMut) {
