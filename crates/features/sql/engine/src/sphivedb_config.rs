@@ -17,10 +17,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use cirrus_proto::Failure;
-use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SqlPutSchemaRequest;
-
-use crate::schema::{Schema, next_version};
 
 /// The relevant parts of a `sphivedbsvr.ini`. The file's other settings concern the files, threads
 /// and sockets of SPHiveDB's server.
@@ -62,21 +59,6 @@ impl SphivedbConfig {
             ..Default::default()
         };
         self.ddl.iter().map(request).collect()
-    }
-
-    /// Returns the schemas of all dbnames, each in its first version. Fails like [`next_version`],
-    /// and names the section.
-    pub fn schemas(&self, limits: &SqlLimits) -> Result<BTreeMap<String, Schema>, Failure> {
-        let mut schemas = BTreeMap::new();
-        for request in self.schema_requests() {
-            let dbname = &request.dbname;
-            let stored = next_version(None, &request, 1, limits).map_err(|failure| {
-                let message = format!("[ddl.{dbname}]: {}", failure.message);
-                Failure { message, ..failure }.with("dbname", dbname)
-            })?;
-            schemas.insert(dbname.clone(), Schema::load(stored, limits)?);
-        }
-        Ok(schemas)
     }
 }
 
@@ -202,7 +184,17 @@ fn number(field: &str, value: &str) -> Result<u32, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use cirrus_proto::limits::SqlLimits;
+
     use super::*;
+    use crate::schema::{Schema, next_version};
+
+    /// Returns the first version of a file's only schema.
+    fn only_schema(config: &SphivedbConfig) -> Result<Schema, Failure> {
+        let [request] = config.schema_requests().try_into().unwrap();
+        let stored = next_version(None, &request, 1, &SqlLimits::DEFAULT)?;
+        Schema::load(stored, &SqlLimits::DEFAULT)
+    }
 
     const SHIPPED: &str = "
 [Server]
@@ -227,10 +219,10 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
     fn the_file_that_sphivedb_ships_is_read() {
         let config = SphivedbConfig::parse(SHIPPED).unwrap();
         assert_eq!(config.dbfiles, Some(0..=999));
-        let schemas = config.schemas(&SqlLimits::DEFAULT).unwrap();
-        assert_eq!(schemas.keys().collect::<Vec<_>>(), ["addrbook"]);
+        let schema = only_schema(&config).unwrap();
+        assert_eq!(config.ddl.keys().collect::<Vec<_>>(), ["addrbook"]);
         assert_eq!(
-            schemas["addrbook"].tables().collect::<Vec<_>>(),
+            schema.tables().collect::<Vec<_>>(),
             ["addrgroup", "addrbook"]
         );
     }
@@ -250,8 +242,9 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
                     create index i on n(body)";
         let config = SphivedbConfig::parse(text).unwrap();
         assert_eq!(config.dbfiles, Some(3..=7));
-        let schemas = config.schemas(&SqlLimits::DEFAULT).unwrap();
-        assert_eq!(schemas["notes"].tables().collect::<Vec<_>>(), ["n"]);
+        let schema = only_schema(&config).unwrap();
+        assert_eq!(config.ddl.keys().collect::<Vec<_>>(), ["notes"]);
+        assert_eq!(schema.tables().collect::<Vec<_>>(), ["n"]);
     }
 
     #[test]
@@ -297,7 +290,7 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
             assert_eq!(SphivedbConfig::parse(&text).unwrap_err().message, message);
         }
         let config = SphivedbConfig::parse(&with("[ddl.bad]\ncreate table t(")).unwrap();
-        let failure = config.schemas(&SqlLimits::DEFAULT).unwrap_err();
-        assert_eq!(failure.message, "[ddl.bad]: ddl: incomplete input");
+        let failure = only_schema(&config).unwrap_err();
+        assert_eq!(failure.message, "ddl: incomplete input");
     }
 }

@@ -2,7 +2,7 @@
 //! unchanged. It is JSON-RPC over HTTP.
 //!
 //! ```text
-//! body ─parse─► Incoming: calls, each of one database ─► executed, each on its shard ─► Incoming::answer ─► body
+//! body ─parse─► Incoming: calls, each of one database ─► executed, each on its shard ─► Incoming::join ─► body
 //! ```
 //!
 //! The answers always have HTTP status 200, even if a call failed. One thing differs from SPHiveDB:

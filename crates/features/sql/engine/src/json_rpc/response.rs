@@ -114,16 +114,6 @@ fn client_message(failure: &Failure) -> &str {
 }
 
 impl Incoming {
-    /// Returns the body of the answer. `outcomes` contains the outcome of each of
-    /// [`Incoming::calls`], in order. A call without an outcome is reported as failed.
-    pub fn answer(&self, outcomes: impl IntoIterator<Item = Result<Answer, Failure>>) -> Vec<u8> {
-        let answers = outcomes
-            .into_iter()
-            .enumerate()
-            .map(|(nth, outcome)| self.answer_call(nth, outcome));
-        self.join(answers.collect())
-    }
-
     /// Returns the answer to one of [`Incoming::calls`], counted from 0, as a part for
     /// [`Incoming::join`].
     pub fn answer_call(&self, nth: usize, outcome: Result<Answer, Failure>) -> Vec<u8> {

@@ -28,7 +28,6 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::withdrawn_version::WayBack;
 use cirrus_proto::internal::v1::{StoredDatabase, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
 
 pub(crate) use self::migration::DRIZZLE_BREAKPOINT;
 pub use self::planning::{in_stored_order, next_version};
@@ -54,21 +53,6 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// Checks and returns a dbname's first schema. Fails like [`next_version`].
-    pub fn declare(
-        version: u64,
-        ddl: &str,
-        migrations: Vec<SqlMigration>,
-        limits: &SqlLimits,
-    ) -> Result<Schema, Failure> {
-        let request = SqlPutSchemaRequest {
-            ddl: ddl.to_owned(),
-            migrations,
-            ..Default::default()
-        };
-        Schema::load(next_version(None, &request, version, limits)?, limits)
-    }
-
     /// Creates a schema from its stored form. If that has no upgrade plan, derives one with SQLite,
     /// which can fail with `SCHEMA_INVALID`.
     pub fn load(stored: StoredSchema, limits: &SqlLimits) -> Result<Schema, Failure> {

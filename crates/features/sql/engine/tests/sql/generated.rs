@@ -6,12 +6,12 @@ use std::time::Duration;
 use cirrus_platform::cpu_clock;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::{Cell, Schema, Statement};
+use cirrus_sql::{Cell, Statement};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
-use crate::shard::{AMPLE, Shard, book};
+use crate::shard::{AMPLE, Shard, book, declare_schema};
 
 /// Templates that can be put into themselves, in place of the `@`.
 const EXPRESSIONS: &[&str] = &[
@@ -177,7 +177,7 @@ fn generated_sql_runs_or_meets_a_limit() {
                         "{link:?}, seed {seed}: {failure}"
                     );
                 }
-                if let Err(failure) = Schema::declare(1, &chain.ddl, Vec::new(), &limits) {
+                if let Err(failure) = declare_schema(1, &chain.ddl, Vec::new(), &limits) {
                     assert_eq!(
                         failure.reason,
                         Reason::SchemaInvalid,

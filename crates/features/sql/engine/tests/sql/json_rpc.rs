@@ -5,7 +5,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_sql::json_rpc::{Answer, BATCH_CALLS_MAX, Call, Incoming, check_offered};
 use cirrus_sql::{Removal, Request, SphivedbConfig};
 
-use crate::shard::Shard;
+use crate::shard::{Shard, schemas_of};
 
 const CONFIG: &str = "[Database]\n\
                       DBFileBegin = 0\n\
@@ -19,7 +19,7 @@ const CONFIG: &str = "[Database]\n\
 /// Answers a request body as the server does.
 fn post(shard: &mut Shard, body: &str) -> String {
     let config = SphivedbConfig::parse(CONFIG).unwrap();
-    let schemas = config.schemas(&SqlLimits::DEFAULT).unwrap();
+    let schemas = schemas_of(&config, &SqlLimits::DEFAULT);
     let incoming = Incoming::parse(body.as_bytes());
     let calls: Vec<Call> = incoming.calls().cloned().collect();
     let outcomes: Vec<Result<Answer, Failure>> = calls
@@ -58,7 +58,12 @@ fn post(shard: &mut Shard, body: &str) -> String {
             }
         })
         .collect();
-    String::from_utf8(incoming.answer(outcomes)).unwrap()
+
+    let mut answers = Vec::new();
+    for (nth, outcome) in outcomes.into_iter().enumerate() {
+        answers.push(incoming.answer_call(nth, outcome));
+    }
+    String::from_utf8(incoming.join(answers)).unwrap()
 }
 
 /// Returns a request that executes statements in one of the databases of the user "u".

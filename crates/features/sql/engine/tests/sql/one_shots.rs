@@ -10,12 +10,12 @@ use cirrus_proto::v1::{SqlConnection, SqlMigration};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{
     Cell, ConnectionPool, DatabaseId, OneShotOutcome, Opening, PoolUsage, PrivateCopy, Request,
-    ResultSet, Schema, Statement,
+    ResultSet, Statement,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::shard::{AMPLE, Shard, book};
+use crate::shard::{AMPLE, Shard, book, declare_schema};
 
 const SCHEMA: &[&str] = &[
     "CREATE TABLE parent (id INTEGER PRIMARY KEY AUTOINCREMENT, n UNIQUE CHECK (n < 6))",
@@ -324,7 +324,7 @@ fn a_first_write_creates_its_database_and_sees_nothing_of_the_migrations_connect
             .to_owned(),
         ..Default::default()
     };
-    let schema = Schema::declare(1, "", vec![migration], &AMPLE).unwrap();
+    let schema = declare_schema(1, "", vec![migration], &AMPLE).unwrap();
     let insert = statements(&["INSERT INTO t
         SELECT changes() || total_changes() || last_insert_rowid() || recursive_triggers || foreign_keys
         FROM pragma_recursive_triggers, pragma_foreign_keys RETURNING rowid, v"]);

@@ -6,11 +6,9 @@ use cirrus_kv::Transaction;
 use cirrus_proto::Reason;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SqlMigration;
-use cirrus_sql::{
-    Cell, DatabaseId, Databases, Request, Schema, Spent, Statement, changed_databases,
-};
+use cirrus_sql::{Cell, DatabaseId, Databases, Request, Spent, Statement, changed_databases};
 
-use crate::shard::{AMPLE, Shard, book};
+use crate::shard::{AMPLE, Shard, book, declare_schema};
 
 /// Creates a shard with a table whose only row contains 1.
 fn shard(limits: SqlLimits) -> Shard {
@@ -217,7 +215,7 @@ fn an_upgrades_time_is_its_own() {
         sql: busy.to_owned(),
         ..Default::default()
     };
-    let schema = Schema::declare(1, "CREATE TABLE t (x)", vec![migration], &limits).unwrap();
+    let schema = declare_schema(1, "CREATE TABLE t (x)", vec![migration], &limits).unwrap();
     let mut upgrade = |spent: Spent| {
         let mut transaction = shard.memory.begin();
         let statements = [Statement::new("SELECT count(*) FROM t")];

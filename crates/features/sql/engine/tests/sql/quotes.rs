@@ -8,7 +8,7 @@ use cirrus_sql::{
     Cell, DatabaseId, DoubleQuotes, Request, Schema, SphivedbConfig, Statement, next_version,
 };
 
-use crate::shard::{AMPLE, Shard, book, text};
+use crate::shard::{AMPLE, Shard, book, declare_schema, schemas_of, text};
 use crate::whole::{exported, imported, made};
 
 /// Has a double-quoted string in each place where a database can store one.
@@ -112,7 +112,7 @@ fn strings_in_sphivedbs_configuration_keep_working() {
     let ddl = WITH_STRINGS.replace('\n', " ");
     let ini = format!("[database]\nDBFileBegin = 0\nDBFileEnd = 9\n[ddl.addrbook]\n{ddl}\n");
     let config = SphivedbConfig::parse(&ini).unwrap();
-    let schemas = config.schemas(&AMPLE).unwrap();
+    let schemas = schemas_of(&config, &AMPLE);
 
     let mut shard = Shard::new();
     let first = Statement::new("SELECT 1");
@@ -192,11 +192,11 @@ fn a_schema_from_version_0_2_keeps_its_strings_and_its_new_migrations_get_none()
 #[test]
 fn a_new_schema_gets_no_strings_even_from_a_request_that_may_have_them() {
     let ddl = r#"CREATE TABLE t (a CHECK ("missing" > 0))"#;
-    assert_no_such_column(Schema::declare(1, ddl, Vec::new(), &AMPLE));
+    assert_no_such_column(declare_schema(1, ddl, Vec::new(), &AMPLE));
 
     // This works on a new database, but not on one that had the table before it had a schema.
     let script = r#"CREATE TABLE IF NOT EXISTS t (a, b); UPDATE t SET a = "b""#;
-    let schema = Schema::declare(1, "", vec![migration(1, script)], &AMPLE).unwrap();
+    let schema = declare_schema(1, "", vec![migration(1, script)], &AMPLE).unwrap();
 
     let mut shard = Shard::new();
     let lenient = DoubleQuotes::NamesOrStrings;

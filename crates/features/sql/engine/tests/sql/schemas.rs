@@ -7,7 +7,7 @@ use cirrus_sql::{
     Cell, DatabaseId, Executed, ListFilter, Request, Schema, Staging, Statement, list,
 };
 
-use crate::shard::{Shard, book, text};
+use crate::shard::{Shard, book, declare_schema, text};
 
 const LIMITS: SqlLimits = SqlLimits::DEFAULT;
 
@@ -17,7 +17,7 @@ fn schema(version: u64, ddl: &str, migrations: &[(u64, &str)]) -> Schema {
         sql: (*sql).to_owned(),
         ..Default::default()
     };
-    Schema::declare(
+    declare_schema(
         version,
         ddl,
         migrations.iter().map(migration).collect(),
@@ -302,7 +302,7 @@ fn migrations_run_once_in_order_before_indexes_and_triggers() {
         on_new: true,
         ..Default::default()
     };
-    let seeded = Schema::declare(1, "CREATE TABLE kinds(name)", vec![seed], &LIMITS).unwrap();
+    let seeded = declare_schema(1, "CREATE TABLE kinds(name)", vec![seed], &LIMITS).unwrap();
     let id = DatabaseId::new(2, "new", "kinds");
     let statements = [Statement::new("SELECT count(*) FROM kinds")];
     let executed = shard.commit(|databases, transaction| {
@@ -518,7 +518,7 @@ fn an_upgrade_goes_with_its_request() {
 #[test]
 fn a_schema_is_checked_when_it_is_declared() {
     let declare = |ddl: &str, migrations: Vec<SqlMigration>| {
-        Schema::declare(1, ddl, migrations, &LIMITS).unwrap_err()
+        declare_schema(1, ddl, migrations, &LIMITS).unwrap_err()
     };
     for (ddl, message) in [
         ("CREATE TABLE t(", "incomplete input"),
@@ -594,12 +594,12 @@ fn a_schema_is_checked_when_it_is_declared() {
         vec![migration(4, "INSERT INTO missing VALUES (1)", true)],
     );
     assert_eq!(failure.message, "migration 4: no such table: missing");
-    assert!(Schema::declare(0, BOOK_1, vec![], &LIMITS).is_err());
+    assert!(declare_schema(0, BOOK_1, vec![], &LIMITS).is_err());
 
     let allowed = "CREATE TABLE a(x INTEGER PRIMARY KEY AUTOINCREMENT, y UNIQUE, z AS (x + 1) STORED);
         CREATE TABLE b AS SELECT 1 AS one; CREATE TABLE c(p, q, PRIMARY KEY (p, q)) WITHOUT ROWID, STRICT;";
     assert!(
-        Schema::declare(1, allowed, vec![], &LIMITS).is_err(),
+        declare_schema(1, allowed, vec![], &LIMITS).is_err(),
         "a STRICT table's columns have types"
     );
     let allowed = "CREATE TABLE IF NOT EXISTS a(x INTEGER PRIMARY KEY AUTOINCREMENT, y UNIQUE, z AS (x + 1) STORED);
@@ -607,7 +607,7 @@ fn a_schema_is_checked_when_it_is_declared() {
         CREATE VIRTUAL TABLE words USING fts5(body); CREATE VIEW v AS WITH w AS (SELECT x FROM a) SELECT * FROM w;
         CREATE TRIGGER t AFTER INSERT ON a BEGIN INSERT INTO words VALUES (new.y); DELETE FROM c; END;
         CREATE INDEX i ON a(lower(y)) WHERE y NOT NULL;";
-    let declared = Schema::declare(1, allowed, vec![], &LIMITS).unwrap();
+    let declared = declare_schema(1, allowed, vec![], &LIMITS).unwrap();
     assert_eq!(declared.tables().collect::<Vec<_>>(), ["a", "c", "words"]);
     let mut shard = Shard::new();
     execute(

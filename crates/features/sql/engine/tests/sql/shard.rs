@@ -1,5 +1,6 @@
 //! A shard in memory, with its databases. The tests do what its executor would do.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -7,9 +8,10 @@ use cirrus_kv::{MemoryShard, Transaction};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::SqlConnection;
+use cirrus_proto::v1::{SqlConnection, SqlMigration, SqlPutSchemaRequest};
 use cirrus_sql::{
-    Cell, DatabaseId, Databases, Executed, PrivateCopy, Request, ResultSet, Statement,
+    Cell, DatabaseId, Databases, Executed, PrivateCopy, Request, ResultSet, Schema, SphivedbConfig,
+    Statement, next_version,
 };
 
 pub(crate) struct Shard {
@@ -113,6 +115,31 @@ impl Shard {
     pub(crate) fn stored_keys(&self) -> usize {
         self.memory.view.count(Table::Objects)
     }
+}
+
+/// Checks and returns a dbname's first schema.
+pub(crate) fn declare_schema(
+    version: u64,
+    ddl: &str,
+    migrations: Vec<SqlMigration>,
+    limits: &SqlLimits,
+) -> Result<Schema, Failure> {
+    let request = SqlPutSchemaRequest {
+        ddl: ddl.to_owned(),
+        migrations,
+        ..Default::default()
+    };
+    Schema::load(next_version(None, &request, version, limits)?, limits)
+}
+
+/// Returns the schemas in SPHiveDB's configuration by their dbnames, each in its first version.
+pub(crate) fn schemas_of(config: &SphivedbConfig, limits: &SqlLimits) -> BTreeMap<String, Schema> {
+    let mut schemas = BTreeMap::new();
+    for request in config.schema_requests() {
+        let stored = next_version(None, &request, 1, limits).unwrap();
+        schemas.insert(request.dbname, Schema::load(stored, limits).unwrap());
+    }
+    schemas
 }
 
 pub(crate) fn book() -> DatabaseId {

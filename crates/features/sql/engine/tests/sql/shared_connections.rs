@@ -14,7 +14,7 @@ use cirrus_sql::{
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::shard::{AMPLE, Shard};
+use crate::shard::{AMPLE, Shard, declare_schema};
 use crate::versioned::{database_of, schema_request};
 use crate::whole::exported;
 
@@ -96,7 +96,7 @@ fn schema(seed: &str) -> Schema {
         // This tool allows double-quoted strings.
         migration.set_format(SqlMigrationFormat::Goose);
     }
-    Schema::declare(1, "", migrations, &AMPLE).unwrap()
+    declare_schema(1, "", migrations, &AMPLE).unwrap()
 }
 
 fn database(user: usize) -> DatabaseId {
