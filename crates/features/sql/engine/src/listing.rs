@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_kv::View;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::StoredDatabase;
+use cirrus_proto::internal::v1::{StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SlotRange;
 
-use crate::sqlite::running::{Committed, Reads as _};
+use crate::sqlite::running::Committed;
 use crate::statement::Cell;
 use crate::storage::keys::{database_of_entry, entries_prefix, entry_key, past};
 use crate::storage::stored::{decode_entry, live_entry, not_found};
@@ -134,7 +134,7 @@ pub fn list(
     let mut page = ListPage::default();
     let mut examined = 0;
     let mut outcome = Ok(());
-    Committed(view).scan(&start, &end, &mut |key, stored| {
+    view.scan(Table::Objects, &start, Some(&end), &mut |key, stored| {
         let id = match add_if_matching(&mut page, filter, key, stored) {
             Ok(id) => id,
             Err(failure) => {

@@ -305,7 +305,6 @@ mod tests {
     use std::cell::RefCell;
 
     use bytes::Bytes;
-    use cirrus_kv::Visit;
 
     use super::*;
 
@@ -318,10 +317,6 @@ mod tests {
             let number = u32::from_be_bytes(key.strip_prefix(b"p").unwrap().try_into().unwrap());
             self.1.borrow_mut().push(number);
             Ok((number <= self.0).then(|| page::encode(&[number as u8; 4])))
-        }
-
-        fn scan(&self, _: &[u8], _: &[u8], _: Visit<'_>) -> Result<(), Failure> {
-            unreachable!("a file reads by page")
         }
     }
 

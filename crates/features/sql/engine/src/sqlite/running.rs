@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::ptr;
 
 use bytes::Bytes;
-use cirrus_kv::{Transaction, View, Visit};
+use cirrus_kv::{Transaction, View};
 use cirrus_platform::chance::{Generator, Source};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
@@ -28,9 +28,6 @@ const READ_AHEAD_PAGES: u32 = 32;
 /// A source of stored databases.
 pub(crate) trait Reads {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure>;
-
-    /// Visits pairs with `start <= key < end` in byte order, until `visit` returns `Break`.
-    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure>;
 
     /// Returns the generator for the next request. Only one that may run again needs a seed.
     fn next_generator(&self) -> Generator {
@@ -60,10 +57,6 @@ pub(crate) trait Reads {
 impl Reads for Transaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         self.read(Table::Objects, key)
-    }
-
-    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
-        self.scan_table(Table::Objects, start, Some(end), visit)
     }
 
     fn next_generator(&self) -> Generator {
@@ -107,10 +100,6 @@ impl Reads for Committed<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         Ok(self.0.get(Table::Objects, key)?)
     }
-
-    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
-        Ok(self.0.scan(Table::Objects, start, Some(end), visit)?)
-    }
 }
 
 /// Like [`Committed`], and notes whether a statement reads the time.
@@ -122,10 +111,6 @@ pub(crate) struct TimeRecorder<'a> {
 impl Reads for TimeRecorder<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         self.committed.get(key)
-    }
-
-    fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
-        self.committed.scan(start, end, visit)
     }
 
     fn note_time_read(&self) {
@@ -184,10 +169,6 @@ struct Nothing;
 impl Reads for Nothing {
     fn get(&self, _: &[u8]) -> Result<Option<Bytes>, Failure> {
         Ok(None)
-    }
-
-    fn scan(&self, _: &[u8], _: &[u8], _: Visit<'_>) -> Result<(), Failure> {
-        Ok(())
     }
 }
 
