@@ -371,10 +371,7 @@ impl PrivateCopy {
         self.with_connection(&limits, killed, |connection, running, _| {
             let session = Session::new(connection, running, &limits);
             running.authorizer.enter(Mode::Connection);
-            let compiled = session
-                .connection()
-                .prepare(sql)
-                .map_err(|error| session.failure(&error))?;
+            let compiled = session.translate(session.connection().prepare(sql))?;
 
             let mut parameters = Vec::new();
             for index in 1..=compiled.parameter_count() {

@@ -191,8 +191,8 @@ impl ConnectionState {
     fn update_pragmas(&mut self, session: &Session<'_>) -> Result<(), Failure> {
         let pragmas = &mut self.remembered.pragmas;
         for &name in CONNECTION_PRAGMAS {
-            let mut rows = session.rows(&format!("PRAGMA {name}"), [], |row| row.get(0))?;
-            let value: i64 = rows.pop().unwrap_or(0);
+            let pragma = format!("PRAGMA {name}");
+            let value: i64 = session.first_value(&pragma, [])?.unwrap_or(0);
             let default = match name {
                 FOREIGN_KEYS => i64::from(self.default_foreign_keys),
                 BUSY_TIMEOUT => DEFAULT_BUSY_TIMEOUT_MS,
@@ -240,14 +240,11 @@ fn restore_pragmas(
     }
 
     session.enforce_foreign_keys(has_foreign_keys)?;
-    session
-        .connection()
-        .busy_timeout(Duration::from_millis(busy_timeout_ms.unsigned_abs()))
-        .map_err(|error| session.failure(&error))
+    let busy_timeout = Duration::from_millis(busy_timeout_ms.unsigned_abs());
+    session.translate(session.connection().busy_timeout(busy_timeout))
 }
 
 fn has_temporary_objects(session: &Session<'_>) -> Result<bool, Failure> {
     let query = "SELECT 1 FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1";
-    let rows = session.rows(query, [], |_| Ok(()))?;
-    Ok(!rows.is_empty())
+    session.finds_row(query, [])
 }

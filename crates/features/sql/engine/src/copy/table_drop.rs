@@ -85,8 +85,7 @@ fn would_change(session: &Session<'_>, child: &str, parent: &str) -> Result<bool
             quoted(child),
             conditions.join(" AND ")
         );
-        let referring_rows = session.rows(&query, [], |_| Ok(()))?;
-        if !referring_rows.is_empty() {
+        if session.finds_row(&query, [])? {
             return Ok(true);
         }
     }

@@ -152,9 +152,8 @@ impl PageUsage {
 }
 
 fn read_pragma(session: &Session<'_>, name: &str) -> Result<usize, Failure> {
-    let values: Vec<u32> = session.rows(&format!("PRAGMA main.{name}"), [], |row| row.get(0))?;
-    match values.first() {
-        Some(value) => Ok(*value as usize),
+    match session.first_value::<u32>(&format!("PRAGMA main.{name}"), [])? {
+        Some(value) => Ok(value as usize),
         None => Err(Failure::bug(format!("PRAGMA {name} returned no value"))),
     }
 }

@@ -86,8 +86,7 @@ impl<'s> AlterColumn<'s> {
     /// Runs the statement. If it fails, the table is as it was.
     pub(crate) fn run(&self, session: &Session<'_>) -> Result<(), Failure> {
         // The table, its indexes and its triggers are created again from their stored texts.
-        let double_quotes = DoubleQuotes::in_stored_sql(session.connection())
-            .map_err(|error| session.failure(&error))?;
+        let double_quotes = session.translate(DoubleQuotes::in_stored_sql(session.connection()))?;
         let last_insert_rowid = session.connection().last_insert_rowid();
 
         let outcome = without_foreign_keys(session, || {
@@ -218,10 +217,10 @@ impl<'s> AlterColumn<'s> {
                  JOIN main.{CONVERSION_TABLE} AS tried ON tried.rowid = held.rowid)
              WHERE NOT ({IS_REVERSIBLE}) LIMIT 1"
         );
-        let damaged_values = session.rows(&query, [], |_| Ok(()))?;
+        let damages_value = session.finds_row(&query, [])?;
         session.internal(&format!("DROP TABLE main.{CONVERSION_TABLE}"))?;
 
-        if damaged_values.is_empty() {
+        if !damages_value {
             return Ok(());
         }
         let problem = format!(
@@ -335,8 +334,7 @@ fn objects_of_table(session: &Session<'_>, table: &str) -> Result<Vec<StoredObje
 /// dropped with it, and a temporary table of the same name would get its indexes and triggers.
 fn check_no_temporary_objects(session: &Session<'_>, table: &str) -> Result<(), Failure> {
     let sql = "SELECT name FROM sqlite_temp_schema WHERE tbl_name = ?1 COLLATE NOCASE";
-    let names: Vec<String> = session.rows(sql, [table], |row| row.get(0))?;
-    match names.first() {
+    match session.first_value::<String>(sql, [table])? {
         Some(name) => Err(invalid(format!(
             "ALTER COLUMN rebuilds the table {table}: first drop the temporary object {name}"
         ))),
@@ -368,8 +366,8 @@ fn autoincrement_counter(
         return Ok(None);
     }
     let sql = "SELECT max(CAST(seq AS INTEGER)) FROM main.sqlite_sequence WHERE name = ?1";
-    let mut counters: Vec<Option<i64>> = session.rows(sql, [&table.name], |row| row.get(0))?;
-    Ok(counters.pop().flatten())
+    let counter = session.first_value::<Option<i64>>(sql, [&table.name])?;
+    Ok(counter.flatten())
 }
 
 /// Whether ANALYZE has stored statistics about a table.
@@ -378,8 +376,7 @@ fn has_statistics(session: &Session<'_>, table: &str) -> Result<bool, Failure> {
         return Ok(false);
     }
     let sql = "SELECT 1 FROM main.sqlite_stat1 WHERE tbl = ?1 LIMIT 1";
-    let rows = session.rows(sql, [table], |_| Ok(()))?;
-    Ok(!rows.is_empty())
+    session.finds_row(sql, [table])
 }
 
 /// The columns whose values a rebuilt table takes over, as lists with commas.

@@ -187,10 +187,9 @@ impl<'c, 's> MisreadingCheck<'c, 's> {
     }
 
     fn are_foreign_keys_on(&self) -> Result<bool, Failure> {
-        let connection = self.session.connection();
-        connection
-            .db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY)
-            .map_err(|error| self.session.failure(&error))
+        let setting = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
+        self.session
+            .translate(self.session.connection().db_config(setting))
     }
 }
 

@@ -95,7 +95,7 @@ impl<'u, 's> Upgrade<'u, 's> {
         })?;
 
         let any_object = "SELECT 1 FROM sqlite_schema LIMIT 1";
-        let is_empty = self.session.rows(any_object, [], |_| Ok(()))?.is_empty();
+        let is_empty = !self.session.finds_row(any_object, [])?;
 
         // Without DDL, creating a database runs all migrations. One that has a version has had some
         // of them, even if it is empty.
@@ -348,8 +348,8 @@ impl<'u, 's> Upgrade<'u, 's> {
         for name in self.unfilled.take() {
             // The step may have dropped the index since, or its content.
             let find = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?1";
-            let texts: Vec<String> = self.session.rows(find, [&name], |row| row.get(0))?;
-            let Some(content) = texts.first().and_then(|sql| search::content_of(sql)) else {
+            let sql: Option<String> = self.session.first_value(find, [&name])?;
+            let Some(content) = sql.as_deref().and_then(search::content_of) else {
                 continue;
             };
             if !introspection::has_table(self.session, &content)? {
@@ -388,10 +388,10 @@ impl<'u, 's> Upgrade<'u, 's> {
             kind, name, sql, ..
         } = object;
         let find = "SELECT sql FROM sqlite_schema WHERE type = ?1 AND name = ?2 COLLATE NOCASE";
-        let mut found: Vec<String> = self.session.rows(find, [kind, name], |row| row.get(0))?;
+        let found: Option<String> = self.session.first_value(find, [kind, name])?;
 
         // An object without a text is to be dropped.
-        match found.pop() {
+        match found {
             None if sql.is_empty() => return Ok(()),
             None => self.define(object, sql)?,
             Some(present_sql) if is_defined_as(object, &present_sql) => return Ok(()),

@@ -12,6 +12,7 @@ use cirrus_proto::{Failure, Reason, counted};
 use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
+use rusqlite::types::FromSql;
 use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row, StatementStatus};
 
 use crate::limits::encoded;
@@ -156,12 +157,8 @@ impl<'s> Session<'s> {
     /// Switches foreign keys on or off, even within a transaction. Returns whether they were on.
     pub(crate) fn enforce_foreign_keys(&self, enforced: bool) -> Result<bool, Failure> {
         let setting = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
-        let failed = |error: Error| self.failure(&error);
-
-        let were_enforced = self.connection.db_config(setting).map_err(failed)?;
-        self.connection
-            .set_db_config(setting, enforced)
-            .map_err(failed)?;
+        let were_enforced = self.translate(self.connection.db_config(setting))?;
+        self.translate(self.connection.set_db_config(setting, enforced))?;
         Ok(were_enforced)
     }
 
@@ -172,31 +169,21 @@ impl<'s> Session<'s> {
         double_quotes: DoubleQuotes,
         work: impl FnOnce() -> Result<R, Failure>,
     ) -> Result<R, Failure> {
-        let failed = |error: Error| self.failure(&error);
-
-        let before = DoubleQuotes::in_statements(self.connection).map_err(failed)?;
+        let before = self.translate(DoubleQuotes::in_statements(self.connection))?;
         self.set_double_quotes(double_quotes)?;
         let outcome = work();
-        before
-            .apply_to_statements(self.connection)
-            .map_err(failed)?;
+        self.translate(before.apply_to_statements(self.connection))?;
         outcome
     }
 
     /// Sets what double quotes mean in the next statements. Strings that these store, in a view for
     /// example, must go on working for all later statements.
     pub(crate) fn set_double_quotes(&self, double_quotes: DoubleQuotes) -> Result<(), Failure> {
-        let failed = |error: Error| self.failure(&error);
-
         if double_quotes == DoubleQuotes::NamesOrStrings {
             self.running.authorizer.note_double_quoted_strings();
-            double_quotes
-                .apply_to_stored_sql(self.connection)
-                .map_err(failed)?;
+            self.translate(double_quotes.apply_to_stored_sql(self.connection))?;
         }
-        double_quotes
-            .apply_to_statements(self.connection)
-            .map_err(failed)
+        self.translate(double_quotes.apply_to_statements(self.connection))
     }
 
     /// Returns the table of the main database that a statement would drop, without running it.
@@ -252,26 +239,21 @@ impl<'s> Session<'s> {
     /// Rebuilds the database, in a second one that is attached in memory.
     pub(crate) fn vacuum(&self) -> Result<(), Failure> {
         let allow_attached = |count| {
-            self.connection
-                .set_limit(Limit::SQLITE_LIMIT_ATTACHED, count)
-                .map_err(|error| self.failure(&error))
+            self.translate(
+                self.connection
+                    .set_limit(Limit::SQLITE_LIMIT_ATTACHED, count),
+            )
         };
 
-        let failed = |error: Error| self.failure(&error);
-
         // VACUUM runs the stored CREATE statements again, and stores nothing that is new.
-        let quotes_before = DoubleQuotes::in_statements(self.connection).map_err(failed)?;
-        DoubleQuotes::NamesOrStrings
-            .apply_to_statements(self.connection)
-            .map_err(failed)?;
+        let quotes_before = self.translate(DoubleQuotes::in_statements(self.connection))?;
+        self.translate(DoubleQuotes::NamesOrStrings.apply_to_statements(self.connection))?;
         allow_attached(1)?;
 
         let outcome = self.internal("VACUUM");
 
         allow_attached(0)?;
-        quotes_before
-            .apply_to_statements(self.connection)
-            .map_err(failed)?;
+        self.translate(quotes_before.apply_to_statements(self.connection))?;
         outcome
     }
 
@@ -371,7 +353,7 @@ impl<'s> Session<'s> {
                 check_creates(&self.text_of(statement)?.unwrap_or_default())?;
             }
             let mut rows = statement.raw_query();
-            while rows.next().map_err(|error| self.failure(&error))?.is_some() {}
+            while self.translate(rows.next())?.is_some() {}
             Ok(())
         })
     }
@@ -379,9 +361,7 @@ impl<'s> Session<'s> {
     /// Runs this crate's own statements.
     pub(crate) fn internal(&self, sql: &str) -> Result<(), Failure> {
         self.running.authorizer.enter(Mode::Internal);
-        self.connection
-            .execute_batch(sql)
-            .map_err(|error| self.failure(&error))
+        self.translate(self.connection.execute_batch(sql))
     }
 
     /// Runs one of this crate's own statements, and returns its rows.
@@ -398,10 +378,32 @@ impl<'s> Session<'s> {
                 .query_map(parameters, row)?
                 .collect::<rusqlite::Result<Vec<R>>>()
         };
-        rows().map_err(|error| self.failure(&error))
+        self.translate(rows())
     }
 
-    pub(crate) fn failure(&self, error: &Error) -> Failure {
+    /// Runs one of this crate's own statements, and returns the first column of its first row.
+    pub(crate) fn first_value<R: FromSql>(
+        &self,
+        sql: &str,
+        parameters: impl Params,
+    ) -> Result<Option<R>, Failure> {
+        let values = self.rows(sql, parameters, |row| row.get(0))?;
+        Ok(values.into_iter().next())
+    }
+
+    /// Runs one of this crate's own statements, and returns whether it has found a row.
+    pub(crate) fn finds_row(&self, sql: &str, parameters: impl Params) -> Result<bool, Failure> {
+        let rows = self.rows(sql, parameters, |_| Ok(()))?;
+        Ok(!rows.is_empty())
+    }
+
+    /// Replaces an error of SQLite with the request's failure.
+    #[inline]
+    pub(crate) fn translate<R>(&self, outcome: rusqlite::Result<R>) -> Result<R, Failure> {
+        outcome.map_err(|error| self.failure(&error))
+    }
+
+    fn failure(&self, error: &Error) -> Failure {
         errors::failure(error, self.running, self.limits)
     }
 
@@ -513,7 +515,7 @@ impl<'s> Session<'s> {
         let mut batch = Batch::new(self.connection, sql);
         loop {
             self.running.authorizer.next_statement();
-            let Some(mut statement) = batch.next().map_err(|error| self.failure(&error))? else {
+            let Some(mut statement) = self.translate(batch.next())? else {
                 return Ok(());
             };
             act(&mut statement)?;
@@ -550,9 +552,7 @@ impl<'s> Session<'s> {
 
         // SQLite counts parameters from 1.
         for (index, cell) in cells.iter().enumerate() {
-            statement
-                .raw_bind_parameter(index + 1, cell)
-                .map_err(|error| self.failure(&error))?;
+            self.translate(statement.raw_bind_parameter(index + 1, cell))?;
         }
         Ok(())
     }
@@ -574,9 +574,7 @@ impl<'s> Session<'s> {
 
             // Programs pass whole objects, of whose fields a statement uses only some.
             for number in parameter_numbers(statement, name) {
-                statement
-                    .raw_bind_parameter(number, cell)
-                    .map_err(|error| self.failure(&error))?;
+                self.translate(statement.raw_bind_parameter(number, cell))?;
                 is_bound[number - 1] = true;
             }
         }
@@ -649,7 +647,7 @@ impl<'s> Session<'s> {
         // If the schema has changed, SQLite recompiles a cached statement when it runs its first
         // step. The columns are only correct after that.
         let mut rows = statement.raw_query();
-        while let Some(row) = rows.next().map_err(|error| self.failure(&error))? {
+        while let Some(row) = self.translate(rows.next())? {
             if result.columns.is_empty() {
                 result.columns = self.columns(row.as_ref())?;
                 self.stream(|| Part::Columns(result.columns.clone()))?;
@@ -755,8 +753,7 @@ impl<'s> Session<'s> {
     /// Returns the CREATE TABLE that SQLite keeps for a table of the database.
     fn create_table_text(&self, table: &str) -> Result<Option<String>, Failure> {
         let sql = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
-        let texts: Vec<String> = self.rows(sql, [table], |row| row.get(0))?;
-        Ok(texts.into_iter().next())
+        self.first_value(sql, [table])
     }
 
     /// Counts the columns' names and types towards the reply. Unlike its rows, a stream keeps them
@@ -813,7 +810,7 @@ impl<'s> Session<'s> {
 
         let mut cells = Vec::with_capacity(column_count);
         for index in 0..column_count {
-            let value = row.get_ref(index).map_err(|error| self.failure(&error))?;
+            let value = self.translate(row.get_ref(index))?;
             reply.bytes += Cell::reply_bytes(value);
             if is_limited {
                 self.check_reply_bytes(reply.bytes)?;

@@ -70,7 +70,7 @@ fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
     // All connections that open this name share one file in memory, which exists until the last of
     // them is closed.
     let name = format!("file:/import-{}?vfs=memdb", new_generation());
-    let mut target = Connection::open(&name).map_err(|error| session.failure(&error))?;
+    let mut target = session.translate(Connection::open(&name))?;
     session.internal(&format!(
         "PRAGMA auto_vacuum = NONE; PRAGMA page_size = {page_bytes}; VACUUM INTO '{name}'"
     ))?;
@@ -78,10 +78,8 @@ fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
     // Without enough memory, SQLite would return zeros for some pages. The file's size is already
     // bounded.
     let _unlimited = Allowance::begin(usize::MAX);
-    target
-        .serialize(MAIN_DB)
-        .map(|file| file.to_vec())
-        .map_err(|error| session.failure(&error))
+    let file = session.translate(target.serialize(MAIN_DB))?;
+    Ok(file.to_vec())
 }
 
 /// Gives a meaning to the collations of the file's application, such as Android's LOCALIZED, for
@@ -98,10 +96,10 @@ fn define_missing_collations(session: &Session<'_>) -> Result<(), Failure> {
             .iter()
             .any(|built_in| built_in.eq_ignore_ascii_case(&name));
         if !is_built_in {
-            session
-                .connection()
-                .create_collation(name.as_str(), |one, other| one.cmp(other))
-                .map_err(|error| session.failure(&error))?;
+            let connection = session.connection();
+            session.translate(
+                connection.create_collation(name.as_str(), |one, other| one.cmp(other)),
+            )?;
         }
     }
     Ok(())
@@ -117,8 +115,8 @@ fn check_virtual_tables(session: &Session<'_>) -> Result<(), Failure> {
 
 /// Runs a query whose only result is a length.
 fn select_length(session: &Session<'_>, sql: &str) -> Result<usize, Failure> {
-    let mut lengths: Vec<u32> = session.rows(sql, [], |row| row.get(0))?;
-    Ok(lengths.pop().unwrap_or(0) as usize)
+    let length: Option<u32> = session.first_value(sql, [])?;
+    Ok(length.unwrap_or(0) as usize)
 }
 
 /// Refuses a damaged file. SQLite's check also reports two things that are no damage, and that a
@@ -144,8 +142,7 @@ fn is_about_external_content(session: &Session<'_>, finding: &str) -> Result<boo
     let without_content = "SELECT 1 FROM sqlite_schema t WHERE t.rootpage = 0 AND (?1 = t.name OR \
                            instr(?1, t.name || ': ') = 1) AND t.name || '_content' NOT IN (SELECT \
                            name FROM sqlite_schema)";
-    let tables = session.rows(without_content, [from_name], |_| Ok(()))?;
-    Ok(!tables.is_empty())
+    session.finds_row(without_content, [from_name])
 }
 
 /// Refuses a file if one of its values is too long for statements on this cluster.
