@@ -8,6 +8,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, Result, ffi};
 
 use crate::limits::memory::Reserved;
+use crate::sqlite::errors;
 
 /// As in SQLite, the fractions of two rows count as equal if they differ by at most this much.
 const FRACTION_TOLERANCE: f64 = 0.001;
@@ -78,8 +79,7 @@ impl Inputs {
         if self.values.len() == self.values.capacity() {
             let added_capacity = self.values.len().max(CAPACITY_MIN);
             if !self.memory.grow(added_capacity * size_of::<f64>()) {
-                let out_of_memory = ffi::Error::new(ffi::SQLITE_NOMEM);
-                return Err(Error::SqliteFailure(out_of_memory, None));
+                return Err(errors::with_code(ffi::SQLITE_NOMEM));
             }
             self.values.reserve_exact(added_capacity);
         }

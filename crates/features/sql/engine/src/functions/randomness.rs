@@ -5,8 +5,9 @@ use std::ffi::{c_int, c_void};
 
 use cirrus_platform::chance::Generator;
 use rand::Rng as _;
-use rusqlite::{Connection, Error, Result, ffi};
+use rusqlite::{Connection, Result, ffi};
 
+use crate::sqlite::errors;
 use crate::sqlite::running::ask;
 
 /// Makes SQLite call [`draw`] on this connection.
@@ -22,10 +23,7 @@ pub(super) fn install(connection: &Connection) -> Result<()> {
             None,
         )
     };
-    match code {
-        ffi::SQLITE_OK => Ok(()),
-        code => Err(Error::SqliteFailure(ffi::Error::new(code), None)),
-    }
+    errors::check_code(code)
 }
 
 /// The hook that SQLite calls for `length` random bytes.

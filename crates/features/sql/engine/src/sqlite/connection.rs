@@ -8,13 +8,13 @@ use cirrus_proto::limits::SqlLimits;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthContext, Authorization};
 use rusqlite::limits::Limit;
-use rusqlite::{Connection, Error, OpenFlags, Result, ffi};
+use rusqlite::{Connection, OpenFlags, Result, ffi};
 
 use crate::functions;
 use crate::limits::budget::OPERATIONS_BETWEEN_CHECKS;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::{ask, must_stop};
-use crate::sqlite::vfs;
+use crate::sqlite::{errors, vfs};
 
 /// Size of a connection's page cache, in KiB. Pages that do not fit are read from the shard's state
 /// again.
@@ -113,18 +113,14 @@ pub(crate) fn drop_pages(connection: &Connection) -> Result<()> {
     let state = unsafe { ffi::sqlite3_txn_state(connection.handle(), main) };
     // Within a transaction, SQLite would keep the pages without saying so.
     if state != ffi::SQLITE_TXN_NONE {
-        let busy = ffi::Error::new(ffi::SQLITE_BUSY);
-        return Err(Error::SqliteFailure(busy, None));
+        return Err(errors::with_code(ffi::SQLITE_BUSY));
     }
 
     let operation = ffi::SQLITE_FCNTL_RESET_CACHE;
     // SAFETY: the same. This operation ignores its argument.
     let code =
         unsafe { ffi::sqlite3_file_control(connection.handle(), main, operation, ptr::null_mut()) };
-    match code {
-        ffi::SQLITE_OK => Ok(()),
-        code => Err(Error::SqliteFailure(ffi::Error::new(code), None)),
-    }
+    errors::check_code(code)
 }
 
 /// Makes a connection forget all but its schema, so that it can serve another user's file with the
@@ -146,10 +142,7 @@ pub(crate) fn keep_only_schema(
 
     let pages_max = pages_max(limits.file_bytes(), page_bytes);
     // SAFETY: the handle belongs to an open connection, which nobody else uses.
-    match unsafe { cirrus_forget_file(connection.handle(), pages_max) } {
-        ffi::SQLITE_OK => Ok(()),
-        code => Err(Error::SqliteFailure(ffi::Error::new(code), None)),
-    }
+    errors::check_code(unsafe { cirrus_forget_file(connection.handle(), pages_max) })
 }
 
 /// Returns the maximum number of pages in a file. It is never 0, which SQLite would ignore.
@@ -263,10 +256,8 @@ pub(super) fn patched_option(connection: &Connection, option: i32, value: i32) -
     // an integer, and a pointer to one that SQLite only uses during the call.
     let code =
         unsafe { ffi::sqlite3_db_config(connection.handle(), option, value, &raw mut in_effect) };
-    match code {
-        ffi::SQLITE_OK => Ok(in_effect),
-        code => Err(Error::SqliteFailure(ffi::Error::new(code), None)),
-    }
+    errors::check_code(code)?;
+    Ok(in_effect)
 }
 
 fn as_limit(bytes: usize) -> i32 {

@@ -21,7 +21,10 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
     }
 
     // SQLite takes most stops for a lack of memory.
-    let interruption = running.budget.stopped().map(|_| interrupted());
+    let interruption = running
+        .budget
+        .stopped()
+        .map(|_| with_code(ffi::SQLITE_INTERRUPT));
     let error = interruption.as_ref().unwrap_or(error);
 
     let extended_code = extended_code(error);
@@ -147,9 +150,17 @@ pub(crate) fn spoils_connection(failure: &Failure) -> bool {
     )
 }
 
-/// Returns the error of work that was stopped because the request must end.
-pub(crate) fn interrupted() -> Error {
-    Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None)
+/// Returns the error that has one of SQLite's codes, and no message.
+pub(crate) fn with_code(code: i32) -> Error {
+    Error::SqliteFailure(ffi::Error::new(code), None)
+}
+
+/// Fails unless one of SQLite's C functions has returned the code for success.
+pub(crate) fn check_code(code: i32) -> rusqlite::Result<()> {
+    match code {
+        ffi::SQLITE_OK => Ok(()),
+        code => Err(with_code(code)),
+    }
 }
 
 fn extended_code(error: &Error) -> i32 {

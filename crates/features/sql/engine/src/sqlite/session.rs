@@ -13,7 +13,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
 use rusqlite::types::FromSql;
-use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row, StatementStatus};
+use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row, StatementStatus, ffi};
 
 use crate::limits::encoded;
 use crate::limits::size::{Intent, SizeLimit};
@@ -411,7 +411,7 @@ impl<'s> Session<'s> {
     /// checks that by itself.
     pub(crate) fn check_time(&self) -> Result<(), Failure> {
         if self.running.budget.is_exhausted() {
-            return Err(self.failure(&errors::interrupted()));
+            return Err(self.failure(&errors::with_code(ffi::SQLITE_INTERRUPT)));
         }
         Ok(())
     }

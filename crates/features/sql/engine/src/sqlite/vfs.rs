@@ -10,6 +10,7 @@ use sqlite_plugin::flags::{AccessFlags, LockLevel, OpenKind, OpenOpts};
 use sqlite_plugin::vars;
 use sqlite_plugin::vfs::{RegisterOpts, Vfs, VfsHandle, VfsResult, register_static};
 
+use crate::sqlite::file::Unreadable;
 use crate::sqlite::running::{Running, ask};
 
 /// The name of the file system.
@@ -59,36 +60,24 @@ impl Vfs for RequestVfs {
     }
 
     fn truncate(&self, _: &mut Database, bytes: usize) -> VfsResult<()> {
-        const FAILED: c_int = vars::SQLITE_IOERR_TRUNCATE;
-        answer(FAILED, |running| {
-            running
-                .file
-                .borrow_mut()
-                .truncate(bytes)
-                .map_err(|_| FAILED)
+        answer(vars::SQLITE_IOERR_TRUNCATE, |running| {
+            running.file.borrow_mut().truncate(bytes)
         })
     }
 
     fn write(&self, _: &mut Database, offset: usize, data: &[u8]) -> VfsResult<usize> {
-        const FAILED: c_int = vars::SQLITE_IOERR_WRITE;
-        answer(FAILED, |running| {
-            running
-                .file
-                .borrow_mut()
-                .write(offset, data)
-                .map_err(|_| FAILED)
+        answer(vars::SQLITE_IOERR_WRITE, |running| {
+            running.file.borrow_mut().write(offset, data)
         })?;
         Ok(data.len())
     }
 
     fn read(&self, _: &mut Database, offset: usize, buffer: &mut [u8]) -> VfsResult<usize> {
-        const FAILED: c_int = vars::SQLITE_IOERR_READ;
-        answer(FAILED, |running| {
+        answer(vars::SQLITE_IOERR_READ, |running| {
             running
                 .file
                 .borrow_mut()
                 .read(running.reads, offset, buffer)
-                .map_err(|_| FAILED)
         })
     }
 
@@ -111,12 +100,15 @@ impl Vfs for RequestVfs {
 }
 
 /// Runs one of SQLite's file operations with the request that is running on this thread. Returns
-/// the error code `failed` if there is none, and after a panic, which must not unwind through
-/// SQLite's C code.
-fn answer<R>(failed: c_int, question: impl FnOnce(&Running<'_>) -> VfsResult<R>) -> VfsResult<R> {
+/// the error code `failed` if it fails, if there is no request, and after a panic, which must not
+/// unwind through SQLite's C code.
+fn answer<R>(
+    failed: c_int,
+    question: impl FnOnce(&Running<'_>) -> Result<R, Unreadable>,
+) -> VfsResult<R> {
     match catch_unwind(AssertUnwindSafe(|| ask(question))) {
-        Ok(Some(outcome)) => outcome,
-        Ok(None) | Err(_) => Err(failed),
+        Ok(Some(Ok(value))) => Ok(value),
+        _ => Err(failed),
     }
 }
 
