@@ -33,7 +33,7 @@ use crate::statement::{ResultSet, TakeParts};
 use crate::statistics::Statistics;
 use crate::storage::keys::entry_key;
 use crate::storage::stored::{
-    Stored, is_page_size, live_entry, new_entry, new_generation, not_found, size_bytes, store,
+    Stored, check_page_size, live_entry, new_entry, new_generation, not_found, size_bytes, store,
 };
 
 /// Maximum memory of a pool that is not the node's, in bytes. It serves one piece of work.
@@ -109,13 +109,7 @@ impl Databases {
         visibility: Visibility,
     ) -> Result<Databases, Failure> {
         crate::initialize()?;
-        if !is_page_size(limits.page_bytes) {
-            let problem = format!(
-                "must be a power of two from 512 to 65536, not {}",
-                limits.page_bytes
-            );
-            return Err(Failure::invalid_field("page_bytes", problem));
-        }
+        check_page_size(limits.page_bytes)?;
 
         Ok(Databases {
             limits,

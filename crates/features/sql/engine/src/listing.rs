@@ -12,7 +12,7 @@ use cirrus_proto::v1::SlotRange;
 use crate::sqlite::running::Committed;
 use crate::statement::Cell;
 use crate::storage::keys::{database_of_entry, entries_prefix, entry_key, past};
-use crate::storage::stored::{decode_entry, live_entry, not_found};
+use crate::storage::stored::{decode_entry, live_entry, not_found, size_bytes};
 use crate::{DatabaseId, Databases, Request, Statement, is_live};
 
 /// Maximum number of databases that are examined for one page of a list, whether or not they match
@@ -176,7 +176,7 @@ fn add_if_matching(
 fn info(id: DatabaseId, entry: &StoredDatabase) -> DatabaseInfo {
     DatabaseInfo {
         id,
-        bytes: u64::from(entry.page_count) * u64::from(entry.page_bytes),
+        bytes: size_bytes(entry) as u64,
         stored_bytes: entry.stored_bytes,
         created_at_ms: entry.created_at_ms,
         changed_at_ms: entry.changed_at_ms,

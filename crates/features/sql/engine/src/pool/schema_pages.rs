@@ -14,6 +14,7 @@ use memchr::memmem;
 
 use crate::sqlite::file::File;
 use crate::sqlite::running::Reads;
+use crate::storage::page::{u16_at, u32_at};
 
 /// A larger schema is not compared. This also ends the walk through a tree that has a cycle.
 const BYTES_MAX: usize = 1 << 20;
@@ -209,16 +210,6 @@ fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
         }
     }
     None
-}
-
-fn u16_at(bytes: &[u8], offset: usize) -> Option<usize> {
-    let field = bytes.get(offset..)?.first_chunk()?;
-    Some(u16::from_be_bytes(*field).into())
-}
-
-fn u32_at(bytes: &[u8], offset: usize) -> Option<usize> {
-    let field = bytes.get(offset..)?.first_chunk()?;
-    Some(u32::from_be_bytes(*field) as usize)
 }
 
 #[cfg(test)]

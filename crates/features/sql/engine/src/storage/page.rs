@@ -48,6 +48,18 @@ pub(crate) fn decode(stored: &[u8], page: &mut [u8]) -> bool {
     true
 }
 
+/// Reads a number of two bytes in SQLite's format; `None` if there are too few bytes.
+pub(crate) fn u16_at(bytes: &[u8], offset: usize) -> Option<usize> {
+    let field = bytes.get(offset..)?.first_chunk()?;
+    Some(u16::from_be_bytes(*field).into())
+}
+
+/// Like [`u16_at`], for a number of four bytes.
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<usize> {
+    let field = bytes.get(offset..)?.first_chunk()?;
+    Some(u32::from_be_bytes(*field) as usize)
+}
+
 /// Returns the failure for a stored page that cannot be read.
 pub(crate) fn damaged(number: u32, problem: &str) -> Failure {
     Failure::internal(format!(

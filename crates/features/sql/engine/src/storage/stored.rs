@@ -67,9 +67,13 @@ pub(crate) fn size_bytes(entry: &StoredDatabase) -> usize {
     entry.page_count as usize * entry.page_bytes as usize
 }
 
-/// Whether SQLite supports pages of this size.
-pub(crate) fn is_page_size(bytes: usize) -> bool {
-    bytes.is_power_of_two() && (512..=65_536).contains(&bytes)
+/// Fails with `INVALID_FIELD` unless SQLite supports pages of this size.
+pub(crate) fn check_page_size(bytes: usize) -> Result<(), Failure> {
+    if bytes.is_power_of_two() && (512..=65_536).contains(&bytes) {
+        return Ok(());
+    }
+    let problem = format!("must be a power of two from 512 to 65536, not {bytes}");
+    Err(Failure::invalid_field("page_bytes", problem))
 }
 
 pub(crate) fn not_found(id: &DatabaseId) -> Failure {

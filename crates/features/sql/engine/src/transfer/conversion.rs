@@ -52,14 +52,12 @@ pub(crate) fn convert(
         }
 
         // An upgrade may have taken the database up to the ceiling before it was exported.
-        if file.len() > limits.ceiling_bytes() {
-            return Err(Failure::too_large(
-                Reason::DatabaseTooLarge,
-                "database",
-                file.len(),
-                limits.ceiling_bytes(),
-            ));
-        }
+        Failure::check_size(
+            Reason::DatabaseTooLarge,
+            "database",
+            file.len(),
+            limits.ceiling_bytes(),
+        )?;
         Ok(file)
     })
 }

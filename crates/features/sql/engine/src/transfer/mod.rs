@@ -20,7 +20,9 @@ pub use self::mark::{ExportMark, last_migration_of_file};
 use crate::sqlite::running::{Committed, Reads};
 use crate::storage::keys::{page_key, page_prefix};
 use crate::storage::page;
-use crate::storage::stored::{Changes, entry, is_page_size, live_entry, new_generation, not_found};
+use crate::storage::stored::{
+    Changes, check_page_size, entry, live_entry, new_generation, not_found,
+};
 use crate::{DatabaseId, Databases, is_live};
 
 /// The first bytes of a SQLite file.
@@ -285,22 +287,15 @@ fn entry_of_import(
 /// Checks that a part has whole pages, which lie within a database of an allowed size.
 fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     let page_bytes = part.page_bytes as usize;
-    if !is_page_size(page_bytes) {
-        return Err(Failure::invalid_field(
-            "page_bytes",
-            format!("must be a power of two from 512 to 65536, not {page_bytes}"),
-        ));
-    }
+    check_page_size(page_bytes)?;
 
     let bytes = page_bytes * part.page_count as usize;
-    if bytes > limits.ceiling_bytes() {
-        return Err(Failure::too_large(
-            Reason::DatabaseTooLarge,
-            "database",
-            bytes,
-            limits.ceiling_bytes(),
-        ));
-    }
+    Failure::check_size(
+        Reason::DatabaseTooLarge,
+        "database",
+        bytes,
+        limits.ceiling_bytes(),
+    )?;
 
     if part.pages.is_empty() || !part.pages.len().is_multiple_of(page_bytes) {
         let bytes = part.pages.len();
@@ -333,19 +328,13 @@ fn without_excess(file: &[u8]) -> &[u8] {
 
 /// Returns the file's size according to its header; `None` if SQLite would not trust that.
 fn size_in_header(file: &[u8]) -> Option<usize> {
-    let page_count = header_field(file, PAGE_COUNT_AT)?;
+    let page_count = page::u32_at(file, PAGE_COUNT_AT)?;
     let is_up_to_date =
-        header_field(file, CHANGE_COUNTER_AT) == header_field(file, VERSION_VALID_FOR_AT);
+        page::u32_at(file, CHANGE_COUNTER_AT) == page::u32_at(file, VERSION_VALID_FOR_AT);
     if !is_up_to_date || page_count == 0 {
         return None;
     }
-    Some(page_count as usize * page_bytes(file)?)
-}
-
-/// Reads the four bytes at `offset`; `None` if the file is too short.
-fn header_field(file: &[u8], offset: usize) -> Option<u32> {
-    let bytes = file.get(offset..)?.first_chunk()?;
-    Some(u32::from_be_bytes(*bytes))
+    Some(page_count * page_bytes(file)?)
 }
 
 /// Returns the size of a file's pages. Refuses a file that SQLite would treat as empty or
@@ -377,11 +366,11 @@ fn check_header(file: &[u8]) -> Result<usize, Failure> {
 /// Returns the size of a page, from the first bytes of a database file. `None` if they state no
 /// valid size.
 pub fn page_bytes(file: &[u8]) -> Option<usize> {
-    let stored = u16::from_be_bytes([*file.get(PAGE_BYTES_AT)?, *file.get(PAGE_BYTES_AT + 1)?]);
+    let stored = page::u16_at(file, PAGE_BYTES_AT)?;
     match stored {
         // The largest size does not fit into the field, so 1 stands for it.
         1 => Some(65_536),
-        512.. if stored.is_power_of_two() => Some(usize::from(stored)),
+        512.. if stored.is_power_of_two() => Some(stored),
         _ => None,
     }
 }
