@@ -7,6 +7,7 @@ use super::{Described, table_drop};
 use crate::schema::alteration::AlterColumn;
 use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, Statement};
+use crate::text::ddl::begins_with;
 use crate::text::{StatementKind, has_no_statement};
 
 pub(crate) type StatementOutcome = Result<ResultSet, Failure>;
@@ -60,7 +61,7 @@ impl<'s> Plan<'s> {
         match kind {
             StatementKind::BeginReadOnly => Plan::BeginReadOnly,
             StatementKind::Vacuum => Plan::Vacuum,
-            _ if connection.assumes_foreign_keys && table_drop::is_drop(sql) => Plan::GuardedDrop,
+            _ if connection.assumes_foreign_keys && begins_with(sql, "drop") => Plan::GuardedDrop,
             _ => Plan::Write,
         }
     }

@@ -13,15 +13,10 @@ use crate::schema::alteration::without_foreign_keys;
 use crate::sqlite::introspection;
 use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, Statement};
-use crate::text::ddl::{first_word, quoted};
+use crate::text::ddl::quoted;
 
 /// Alembic cuts the name of its copy of a table to this many characters.
 const ALEMBIC_NAME_CHARACTERS: usize = 50;
-
-/// Whether the statement's first word is DROP.
-pub(super) fn is_drop(sql: &str) -> bool {
-    first_word(sql).eq_ignore_ascii_case("drop")
-}
 
 /// Runs a DROP. If it is a step of a known kind of rebuild, it keeps the rows that refer to the
 /// table. Otherwise it fails with `SQL_CONSTRAINT` if it would change any of them.

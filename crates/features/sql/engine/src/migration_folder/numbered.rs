@@ -9,7 +9,7 @@ use super::{
     FolderFiles, FolderRole, MigrationFile, dbmate, goose, is_forward_sql, leading_digits, refused,
     runs_on_new_databases,
 };
-use crate::text::ddl::first_word;
+use crate::text::ddl::begins_with;
 use crate::text::{StatementKind, is_blank, statements};
 
 /// sqlx begins no transaction for a file that begins like this.
@@ -252,7 +252,7 @@ impl<'f> Script<'f> {
             match StatementKind::of(sql) {
                 StatementKind::Commit | StatementKind::Rollback => return false,
                 StatementKind::Vacuum => return true,
-                StatementKind::Begin if !begins_savepoint(sql) => return true,
+                StatementKind::Begin if !begins_with(sql, "savepoint") => return true,
                 _ => {}
             }
         }
@@ -276,10 +276,6 @@ impl<'f> Script<'f> {
         }
         Ok(())
     }
-}
-
-fn begins_savepoint(sql: &str) -> bool {
-    first_word(sql).eq_ignore_ascii_case("savepoint")
 }
 
 fn is_undo_marker(line: &str) -> bool {

@@ -13,7 +13,7 @@ use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, Mode};
 use crate::sqlite::connection::set_last_insert_rowid;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
-use crate::text::ddl::{first_word, quoted};
+use crate::text::ddl::{begins_with, quoted};
 use crate::text::{StatementKind, statements};
 
 /// Drizzle cuts a file at this text, even where a statement has no semicolon.
@@ -174,7 +174,7 @@ fn run_statement(
     // first table that it rebuilds, which has no effect in the transaction of its own migrator.
     // Here, dropping the second table would delete all rows that refer to it.
     let is_plain = migration.format() == Format::Unspecified;
-    if is_plain && first_word(sql).eq_ignore_ascii_case("drop") {
+    if is_plain && begins_with(sql, "drop") {
         return without_foreign_keys(session, || session.batch(sql, Mode::Connection));
     }
 

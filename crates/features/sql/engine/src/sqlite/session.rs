@@ -23,7 +23,7 @@ use crate::sqlite::errors;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::Running;
 use crate::statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
-use crate::text::ddl::{first_word, type_as_written};
+use crate::text::ddl::{begins_with, first_word, type_as_written};
 
 /// The declared types that SQLite stores as a code, not as text, and therefore returns in capitals.
 const STANDARD_TYPES: &[&str] = &["ANY", "BLOB", "INT", "INTEGER", "REAL", "TEXT"];
@@ -222,7 +222,7 @@ impl<'s> Session<'s> {
             return Ok(result);
         };
         // Virtual tables run pragmas, too, so the text must show that this one is the client's.
-        let was_ignored = begins_with_pragma(&statement.sql) && result.columns.is_empty();
+        let was_ignored = begins_with(&statement.sql, "pragma") && result.columns.is_empty();
         if !was_ignored {
             return Ok(result);
         }
@@ -269,7 +269,7 @@ impl<'s> Session<'s> {
         let mode = Mode::Client { read_only };
         let mut results = Vec::with_capacity(statements.len());
         for statement in statements {
-            if !begins_with_pragma(&statement.sql) {
+            if !begins_with(&statement.sql, "pragma") {
                 break;
             }
             let has_switched = self.switch_foreign_keys(statement, mode)?;
@@ -898,9 +898,4 @@ fn check_creates(sql: &str) -> Result<(), Failure> {
          triggers"
     );
     Err(Failure::new(Reason::SqlNotAllowed, problem))
-}
-
-/// Whether the text's first word is PRAGMA.
-fn begins_with_pragma(sql: &str) -> bool {
-    first_word(sql).eq_ignore_ascii_case("pragma")
 }

@@ -178,6 +178,11 @@ pub(crate) fn first_word(sql: &str) -> &str {
     }
 }
 
+/// Whether the statement's [first word](first_word) is this keyword, in upper or lower case.
+pub(crate) fn begins_with(sql: &str, keyword: &str) -> bool {
+    first_word(sql).eq_ignore_ascii_case(keyword)
+}
+
 /// Splits text into words, quoted names and strings, comments, white space, and single other
 /// characters.
 struct Tokens<'a> {

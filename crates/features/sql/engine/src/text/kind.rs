@@ -2,6 +2,8 @@
 
 use cirrus_proto::sql_tokens::{Token, leading_tokens, tokens};
 
+use super::ddl::begins_with;
+
 /// The words with which a statement that modifies rows begins, apart from a WITH clause.
 const MODIFYING_WORDS: &[&str] = &["insert", "update", "delete", "replace"];
 
@@ -112,9 +114,7 @@ pub fn is_query(sql: &str) -> bool {
 
 /// Whether a statement begins with CREATE.
 pub fn is_creation(sql: &str) -> bool {
-    leading_tokens(sql)
-        .next()
-        .is_some_and(|word| word.is("create"))
+    begins_with(sql, "create")
 }
 
 /// Whether a statement of the kind [`StatementKind::Other`] is meant to write: DDL, or a WITH
