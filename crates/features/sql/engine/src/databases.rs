@@ -53,7 +53,7 @@ pub struct Executed {
 /// Runs the requests of one executor or reader. Only one thread uses it at a time.
 pub struct Databases {
     limits: SqlLimits,
-    pool: Arc<ConnectionPool>,
+    pub(crate) pool: Arc<ConnectionPool>,
     visibility: Visibility,
     spent: Spent,
     /// The schema version that the last request has found in its database.
@@ -191,17 +191,6 @@ impl Databases {
             open_bytes: usage.bytes,
             ..self.counted
         }
-    }
-
-    /// Closes a database whose stored pages are about to be replaced.
-    pub(crate) fn close(&mut self, id: &DatabaseId) {
-        self.pool.close(id);
-    }
-
-    /// Keeps a database's connection usable beyond a change that was made on a private copy.
-    /// `before` is the entry that an earlier command has left.
-    pub(crate) fn keep_open_across_change(&mut self, id: &DatabaseId, before: &StoredDatabase) {
-        self.pool.note_stored(id, before);
     }
 
     /// Closes all databases in the pool.
@@ -683,7 +672,7 @@ impl Databases {
             budget: self
                 .start_budget(&request, &access, entry)
                 .watched(id, reads.will_run_again()),
-            authorizer: Authorizer::new(),
+            authorizer: Authorizer::default(),
             now_ms,
             generator: generator.into(),
             is_deterministic: Cell::new(true),

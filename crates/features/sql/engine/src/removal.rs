@@ -52,7 +52,7 @@ impl Databases {
         let Some(mut entry) = entry(transaction, id)? else {
             return Err(not_found(id));
         };
-        self.close(id);
+        self.pool.close(id);
 
         // Pages are removed from the end, so that the entry's count describes those that remain.
         let prefix = page_prefix(id, entry.page_set);

@@ -456,7 +456,7 @@ impl PrivateCopy {
             file: file.into(),
             budget: Budget::new(Duration::from_millis(limits.cpu_ms), killed)
                 .watched(&self.id, is_discarded),
-            authorizer: Authorizer::new(),
+            authorizer: Authorizer::default(),
             now_ms: self.now_ms,
             generator: std::mem::take(&mut self.generator).into(),
             is_deterministic: Cell::new(true),

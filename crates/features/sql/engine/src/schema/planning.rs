@@ -1,8 +1,6 @@
 //! Derives the step to a schema's next version, by trying it on empty databases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use cirrus_proto::internal::v1::{SqlUpgradePlan, SqlUpgradeStep, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
@@ -12,7 +10,6 @@ use cirrus_proto::{Failure, Reason};
 use super::migration::begins_with_foreign_keys;
 use super::upgrade::{Upgrade, declared_objects, last_migration};
 use super::{journal, search, seeds};
-use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::connection::open_empty;
@@ -675,9 +672,7 @@ fn on_empty_database<R>(
     work: impl FnOnce(&Session<'_>) -> Result<R, Failure>,
 ) -> Result<R, Failure> {
     crate::initialize()?;
-    let killed = AtomicBool::new(false);
-    let budget = Budget::new(Duration::from_millis(limits.upgrade_cpu_ms), &killed);
-    let running = Running::without_shard(Vec::new(), budget);
+    let running = Running::without_shard(Vec::new(), limits.upgrade_cpu_ms);
     let _allowance = Allowance::begin(limits.memory_bytes);
 
     let outcome = run(&running, || {

@@ -7,9 +7,6 @@
 //! - a reader has the database stored first if its rows depend on the time, which no secret can
 //!   replace. This module finds out whether that is so.
 
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
-
 use bytes::Bytes;
 use cirrus_platform::chance::Seed;
 use cirrus_proto::Failure;
@@ -19,7 +16,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::upgrade::Upgrade;
 use crate::DatabaseId;
-use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::sqlite::connection::{self, Purpose};
 use crate::sqlite::errors;
@@ -78,9 +74,7 @@ fn file_of_new_database(
     now_ms: u64,
     limits: &SqlLimits,
 ) -> Result<Vec<u8>, Failure> {
-    let killed = AtomicBool::new(false);
-    let budget = Budget::new(Duration::from_millis(limits.upgrade_cpu_ms), &killed);
-    let mut running = Running::without_shard(Vec::new(), budget);
+    let mut running = Running::without_shard(Vec::new(), limits.upgrade_cpu_ms);
     running.now_ms = now_ms;
     let _allowance = Allowance::begin(limits.memory_bytes);
 

@@ -109,9 +109,10 @@ pub(crate) const REFUSED_FUNCTIONS: &[&str] = &["load_extension", "fts3_tokenize
 pub(crate) const REFUSED_IN_QUERY: &str = "is not allowed in a read-only query";
 
 /// The source of the statements that are being compiled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// This crate.
+    #[default]
     Internal,
     /// A client.
     Client { read_only: bool },
@@ -126,15 +127,14 @@ pub(crate) enum Mode {
 pub(crate) type WriteCounts = BTreeMap<String, usize>;
 
 /// Decides which actions the statements of one request may perform.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Authorizer {
     mode: Cell<Mode>,
     /// The reason why the last action was refused, since SQLite itself would only report "not
     /// authorized".
     refused: RefCell<Option<String>>,
-    /// True until the transaction begins. After that, foreign keys can no longer be switched on or
-    /// off.
-    before_transaction: Cell<bool>,
+    /// Once the transaction has begun, foreign keys can no longer be switched on or off.
+    has_transaction_begun: Cell<bool>,
     /// Whether the last statement has been compiled, and runs. What SQLite compiles then comes from
     /// a virtual table.
     is_running: Cell<bool>,
@@ -170,18 +170,6 @@ pub(crate) struct StatementFacts {
 }
 
 impl Authorizer {
-    pub(crate) fn new() -> Authorizer {
-        Authorizer {
-            mode: Cell::new(Mode::Internal),
-            refused: RefCell::new(None),
-            before_transaction: Cell::new(true),
-            is_running: Cell::new(false),
-            facts: Cell::default(),
-            dropped_table: RefCell::new(None),
-            write_counts: RefCell::new(None),
-        }
-    }
-
     pub(crate) fn mode(&self) -> Mode {
         self.mode.get()
     }
@@ -192,7 +180,7 @@ impl Authorizer {
     }
 
     pub(crate) fn transaction_began(&self) {
-        self.before_transaction.set(false);
+        self.has_transaction_begun.set(true);
     }
 
     /// Resets the state that belongs to a single statement. Must be called before each statement.
@@ -438,7 +426,8 @@ impl Authorizer {
         }
 
         if name == "foreign_keys" {
-            let may_switch = self.before_transaction.get() && matches!(mode, Mode::Client { .. });
+            let may_switch =
+                !self.has_transaction_begun.get() && matches!(mode, Mode::Client { .. });
             return (has_argument && !may_switch).then(|| {
                 "PRAGMA foreign_keys can be set only in a request's first statement".to_owned()
             });

@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::ptr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
@@ -18,6 +19,7 @@ use rand::Rng as _;
 use crate::DatabaseId;
 use crate::limits::budget::Budget;
 use crate::limits::spent::Spent;
+use crate::request::NEVER_KILLED;
 use crate::sqlite::authorizer::Authorizer;
 use crate::sqlite::file::File;
 use crate::storage::keys::{page_key, page_prefix};
@@ -135,13 +137,14 @@ pub(crate) struct Running<'a> {
 }
 
 impl<'a> Running<'a> {
-    /// Describes a request for a file that belongs to no shard, such as an import.
-    pub(crate) fn without_shard(image: Vec<u8>, budget: Budget<'a>) -> Running<'a> {
+    /// Describes a request for a file that belongs to no shard, such as an import. Its time begins
+    /// now, and it cannot be killed.
+    pub(crate) fn without_shard(image: Vec<u8>, cpu_ms: u64) -> Running<'a> {
         Running {
             reads: &Nothing,
             file: File::Image(image).into(),
-            budget,
-            authorizer: Authorizer::new(),
+            budget: Budget::new(Duration::from_millis(cpu_ms), &NEVER_KILLED),
+            authorizer: Authorizer::default(),
             now_ms: 0,
             generator: RefCell::default(),
             is_deterministic: Cell::new(true),

@@ -131,7 +131,8 @@ impl Databases {
         // set.
         let stored = if after.page_set == present_set {
             if let Some(present) = &present {
-                self.keep_open_across_change(id, present);
+                // This keeps the connection usable beyond the change.
+                self.pool.note_stored(id, present);
             }
             let written = carried_pages(change, after.page_count);
             let (_generation, stored) =
@@ -186,7 +187,7 @@ impl Databases {
             transaction.remove(Table::Objects, key)?;
         }
 
-        self.close(id);
+        self.pool.close(id);
         if let Some(replaced) = present {
             page_sets::retire(&DatabaseSet::new(id, replaced.page_set), transaction)?;
         }

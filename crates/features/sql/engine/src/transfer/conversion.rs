@@ -1,13 +1,9 @@
 //! Checks a SQLite file, and rewrites it with the cluster's page size. All rows keep their rowids.
 
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
-
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use rusqlite::{Connection, MAIN_DB};
 
-use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::sqlite::connection::{Purpose, open};
 use crate::sqlite::running::{Running, run};
@@ -25,9 +21,8 @@ pub(crate) fn convert(
     page_bytes: usize,
     limits: &SqlLimits,
 ) -> Result<Vec<u8>, Failure> {
-    let killed = AtomicBool::new(false);
-    let cpu = Duration::from_millis(limits.scaled_to(image.len()).import_cpu_ms);
-    let running = Running::without_shard(image, Budget::new(cpu, &killed));
+    let cpu_ms = limits.scaled_to(image.len()).import_cpu_ms;
+    let running = Running::without_shard(image, cpu_ms);
 
     // Hence the factor 4: another page size may double the size of the file, and SQLite doubles the
     // memory of an in-memory file when it grows.

@@ -6,7 +6,6 @@
 mod conversion;
 mod mark;
 
-use std::fmt;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -98,7 +97,7 @@ fn set_page_count(header: &mut [u8], page_count: u32) {
 }
 
 /// A file that has been checked, and converted.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Import {
     image: Bytes,
     page_bytes: usize,
@@ -123,21 +122,6 @@ pub struct ImportPart {
     /// The number of the database's last migration. An upgrade runs only migrations with higher
     /// numbers.
     pub migration: u64,
-}
-
-impl fmt::Debug for Import {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Import {
-            image,
-            page_bytes,
-            token,
-        } = self;
-        f.debug_struct("Import")
-            .field("bytes", &image.len())
-            .field("page_bytes", page_bytes)
-            .field("token", token)
-            .finish()
-    }
 }
 
 impl Import {
