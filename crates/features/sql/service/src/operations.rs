@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::SqlService;
+use crate::databases::{list_databases, remove_database};
 use crate::dialects::SPHIVEDB;
 use crate::streams::{fleet, import, migration};
 use crate::trace::{self, TransactionTrace};
@@ -93,9 +94,8 @@ cirrus_gateway::handlers! {
             let resource = Resource::Databases(request.dbname.as_deref());
             gateway.shards.rights().check(&context.caller, |check| check(Action::Read, resource))?;
             let principal = Principal::Client(&context.caller);
-            let databases = &sql.databases;
             let stopwatch = gateway.shards.slow_log().time(context, Subject::Sql(None, &[]));
-            let listed = databases.list_databases(principal, request, context.deadline).await;
+            let listed = list_databases(&sql.path, principal, request, context.deadline).await;
             stopwatch.stop(&listed);
             listed
         };
@@ -267,15 +267,14 @@ pub(crate) async fn remove(
     let database = request.database.clone();
     let subject = Subject::Sql(database.as_ref(), &[]);
     let stopwatch = gateway.shards.slow_log().time(context, subject);
-    let removed = sql
-        .databases
-        .remove_database(
-            &context.caller,
-            request,
-            context.deadline,
-            !context.is_forwarded,
-        )
-        .await;
+    let removed = remove_database(
+        &sql.path,
+        &context.caller,
+        request,
+        context.deadline,
+        !context.is_forwarded,
+    )
+    .await;
     stopwatch.stop(&removed);
     Ok(removed?.map(|()| v1::SqlRemoveResponse {}))
 }

@@ -11,7 +11,6 @@ use cirrus_proto::v1::JobKind;
 use cirrus_routing::RequestPath;
 use cirrus_sql_evaluator::SqlFeature;
 
-use crate::databases::Databases;
 use crate::request_ids::RequestIds;
 use crate::rollouts::runner::RolloutJobs;
 use crate::schemas::catch_up::SchemaCatchUp;
@@ -30,7 +29,7 @@ pub struct SqlService {
     pub rollouts: Arc<Rollouts>,
     /// The transactions that use this node.
     pub open_transactions: SqlTransactions,
-    pub(crate) databases: Arc<Databases>,
+    pub(crate) path: RequestPath,
     pub(crate) streams: DatabaseStreams,
     pub(crate) request_ids: RequestIds,
     pub(crate) capacity: Capacity,
@@ -61,30 +60,30 @@ impl Capacity {
 impl SqlService {
     /// Builds the parts. `evaluator` must be attached to the path's evaluators.
     pub fn new(path: &RequestPath, evaluator: Arc<SqlFeature>) -> Arc<SqlService> {
-        let databases = Databases::new(path);
-        let schemas = Schemas::new(path, &databases);
+        let schemas = Arc::new(Schemas { path: path.clone() });
+        let rollouts = Arc::new(Rollouts {
+            path: path.clone(),
+            schemas: schemas.clone(),
+        });
         Arc::new(SqlService {
-            rollouts: Rollouts::new(path, &databases, &schemas),
-            streams: DatabaseStreams::new(path, &databases, &evaluator),
+            path: path.clone(),
+            streams: DatabaseStreams::new(path, &evaluator),
             capacity: Capacity::new(path.cluster.sql_limits()),
             open_transactions: SqlTransactions::default(),
             request_ids: RequestIds::default(),
             schemas,
-            databases,
+            rollouts,
             evaluator,
         })
     }
 
     /// Starts the background tasks.
     pub fn start(&self, path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
-        let rollouts = RolloutJobs {
-            path: path.clone(),
-            databases: self.databases.clone(),
-        };
+        let rollouts = RolloutJobs { path: path.clone() };
         jobs.run(&Arc::new(rollouts), tasks);
         jobs.show(&self.schemas, Action::Schema, &[JobKind::Rollout]);
 
-        tasks.start(SchemaCatchUp::new(path));
+        tasks.start(SchemaCatchUp { path: path.clone() });
         tasks.spawn(
             "closing erased users' databases",
             self.evaluator.clone().forget_erased_users(),

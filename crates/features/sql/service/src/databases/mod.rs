@@ -20,6 +20,8 @@ use cirrus_sql::{GENERATION, IDLE_MS, Import, ImportPart};
 use cirrus_sql_evaluator::{check_user, database_id};
 use tokio::time::Instant;
 
+pub(crate) use self::list::list_databases;
+
 /// The attempts to store a part whose outcome is unknown.
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50)).without_margin();
 
@@ -34,6 +36,7 @@ const ANY_GENERATION: u64 = 0;
 
 /// What the parts of one import have in common.
 struct RunningImport<'a> {
+    path: &'a RequestPath,
     shard_id: u32,
     caller: &'a Caller,
     database: SqlDatabase,
@@ -54,153 +57,20 @@ impl RunningImport<'_> {
             sent_at_ms,
         }
     }
-}
-
-/// Imports, removes and lists databases, and finds the node that can stream one.
-pub struct Databases {
-    path: RequestPath,
-}
-
-impl Databases {
-    /// Creates the service, which reaches the databases' shards through `router`.
-    pub fn new(path: &RequestPath) -> Arc<Self> {
-        Arc::new(Databases { path: path.clone() })
-    }
-
-    /// Upgrades a database to the current version of its schema, unless it has that already. With
-    /// `is_rollout`, that may be a version which is still being rolled out.
-    pub async fn upgrade(&self, database: SqlDatabase, is_rollout: bool) -> Result<(), Failure> {
-        let shard_id = self.path.router.shard_of_user(&database.user)?;
-        let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade {
-            database: Some(database),
-            is_rollout,
-        });
-        let deadline = Instant::now() + UPGRADE_TIMEOUT;
-        let routed = self
-            .path
-            .router
-            .command(shard_id, Command::own(upgrade), deadline, MAY_FORWARD)
-            .await?;
-
-        match routed.value.reply.kind {
-            Some(reply::Kind::Failure(failure)) => Err(failure.into()),
-            kind => pb::SqlUpgraded::try_from(kind).map(drop),
-        }
-    }
-
-    /// Removes a database. If it is too large for one command, further commands remove the rest.
-    ///
-    /// # Errors
-    /// DATABASE_NOT_FOUND, and those of `Router::command`.
-    pub async fn remove_database(
-        &self,
-        caller: &Caller,
-        request: SqlRemoveRequest,
-        deadline: Instant,
-        may_forward: bool,
-    ) -> Result<Routed<()>, Failure> {
-        let database = cirrus_kv::named_database(request.database.as_ref())?.clone();
-        let shard_id = self.path.router.shard_of_user(&database.user)?;
-
-        let removal = Kind::SqlRemove(pb::SqlRemove {
-            accepts_failure_reply: true,
-            request: Some(request),
-            unfinished_only: false,
-            generation: ANY_GENERATION,
-        });
-        let first_command = Command::of(caller, removal);
-        let next_command = removal_of_unfinished(&database, ANY_GENERATION);
-        self.remove_in_steps(shard_id, first_command, next_command, deadline, may_forward)
-            .await
-    }
-
-    /// Sends the first command of a removal, and repeats the next one until nothing is left.
-    async fn remove_in_steps(
-        &self,
-        shard_id: u32,
-        first_command: Command,
-        next_command: Command,
-        deadline: Instant,
-        may_forward: bool,
-    ) -> Result<Routed<()>, Failure> {
-        let send = |command: Command| {
-            self.path
-                .router
-                .command(shard_id, command, deadline, may_forward)
-        };
-        let first_step = send(first_command).await?;
-
-        let mut reply = first_step.value.reply;
-        while has_more_to_remove(reply)? {
-            reply = send(next_command.clone()).await?.value.reply;
-        }
-        Ok(Routed {
-            value: (),
-            leader_address: first_step.leader_address,
-        })
-    }
-
-    /// Stores a file that [`Import::prepare`] has checked and converted as a new database, and
-    /// returns the database's size in bytes. It is stored in parts. If a part cannot be stored,
-    /// undoes the import. If that is not possible, requests to the database get DATABASE_BUSY until
-    /// it is removed or imported again.
-    ///
-    /// # Errors
-    /// DATABASE_EXISTS, DATABASE_BUSY, and those of `Router::command`.
-    pub async fn import_database(
-        &self,
-        caller: &Caller,
-        database: SqlDatabase,
-        import: Import,
-        migration: u64,
-        deadline: Instant,
-    ) -> Result<u64, Failure> {
-        database_id(&database).check(self.path.cluster.sql_limits())?;
-        let shard_id = self.path.router.shard_of_user(&database.user)?;
-        let mut running = RunningImport {
-            shard_id,
-            caller,
-            database,
-            deadline,
-            client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
-            last_sequence: 0,
-        };
-
-        let part_bytes = PART_BYTES.min(self.path.cluster.limits().write_set_bytes / 2);
-        for mut part in import.parts(part_bytes) {
-            part.migration = migration;
-            let Err(failure) = self.store_part(&mut running, &part).await else {
-                continue;
-            };
-
-            // If the outcome is unknown, the import may have succeeded, so do not undo it.
-            let has_stored_parts = part.first_page != 1;
-            if has_stored_parts && failure.reason != Reason::OutcomeUnknown {
-                let generation = part.token;
-                self.undo_import(&running, generation).await;
-            }
-            return Err(failure);
-        }
-        Ok(import.bytes() as u64)
-    }
 
     /// Stores one part. Sends it again if the shard refuses this node's time, or if an abandoned
     /// import or removal is in the way.
-    async fn store_part(
-        &self,
-        running: &mut RunningImport<'_>,
-        part: &ImportPart,
-    ) -> Result<(), Failure> {
-        let mut request_id = running.next_request_id(self.path.cluster.now_ms());
-        let mut stored = self.send_part(running, part, &request_id).await;
+    async fn store_part(&mut self, part: &ImportPart) -> Result<(), Failure> {
+        let mut request_id = self.next_request_id(self.path.cluster.now_ms());
+        let mut stored = self.send_part(part, &request_id).await;
 
         if let Err(failure) = &stored
             && let Some(clock_ms) = failure.refused_by_clock_ms()
         {
             // The shard's clock is far ahead of this node's. The part had no effect, so send it
             // again with the shard's time.
-            request_id = running.next_request_id(clock_ms);
-            stored = self.send_part(running, part, &request_id).await;
+            request_id = self.next_request_id(clock_ms);
+            stored = self.send_part(part, &request_id).await;
         }
 
         let is_first_part = part.first_page == 1;
@@ -209,25 +79,20 @@ impl Databases {
             && let Some(generation) = abandoned_generation(failure)
         {
             tracing::warn!(
-                dbname = running.database.dbname,
+                dbname = self.database.dbname,
                 "an earlier import or deletion of this database was interrupted; deleting the \
                  incomplete database before this import"
             );
-            self.undo_import(running, generation).await;
-            stored = self.send_part(running, part, &request_id).await;
+            self.undo(generation).await;
+            stored = self.send_part(part, &request_id).await;
         }
         stored
     }
 
     /// Sends a part with one request id, until its outcome is known or the deadline has passed.
-    async fn send_part(
-        &self,
-        running: &RunningImport<'_>,
-        part: &ImportPart,
-        request_id: &RequestId,
-    ) -> Result<(), Failure> {
+    async fn send_part(&self, part: &ImportPart, request_id: &RequestId) -> Result<(), Failure> {
         let import = pb::SqlImport {
-            database: Some(running.database.clone()),
+            database: Some(self.database.clone()),
             request_id: Some(request_id.clone()),
             token: part.token,
             page_bytes: part.page_bytes,
@@ -237,16 +102,16 @@ impl Databases {
             schema_version: part.schema_version,
             migration: part.migration,
         };
-        let command = Command::of(running.caller, Kind::SqlImport(import));
+        let command = Command::of(self.caller, Kind::SqlImport(import));
 
-        let deadline = running.deadline;
+        let deadline = self.deadline;
         let mut retries = RETRY.start_until(deadline);
         let mut earlier_unknown_outcome = None;
         loop {
             let attempt = self
                 .path
                 .router
-                .command(running.shard_id, command.clone(), deadline, MAY_FORWARD)
+                .command(self.shard_id, command.clone(), deadline, MAY_FORWARD)
                 .await;
             let failure = match attempt {
                 Ok(routed) => return pb::Done::try_from(routed.value.reply.kind).map(drop),
@@ -273,12 +138,13 @@ impl Databases {
 
     /// Removes the import's database if it is unfinished and has this generation. A failure is only
     /// logged.
-    async fn undo_import(&self, running: &RunningImport<'_>, generation: u64) {
+    async fn undo(&self, generation: u64) {
         // The import's own deadline may have passed.
         let deadline = Instant::now() + UNDO_TIMEOUT;
-        let command = removal_of_unfinished(&running.database, generation);
-        let removal = self.remove_in_steps(
-            running.shard_id,
+        let command = removal_of_unfinished(&self.database, generation);
+        let removal = remove_in_steps(
+            self.path,
+            self.shard_id,
             command.clone(),
             command,
             deadline,
@@ -287,46 +153,171 @@ impl Databases {
         if let Err(failure) = removal.await {
             tracing::warn!(
                 %failure,
-                dbname = running.database.dbname,
+                dbname = self.database.dbname,
                 "cannot delete the incomplete database of a failed import; repeat the import to \
                  replace the database"
             );
         }
     }
+}
 
-    /// Returns the node that can serve reads of a user's databases with the given consistency. If
-    /// that is this node, first waits until its replica is ready for them.
-    ///
-    /// # Errors
-    /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
-    pub async fn readable(
-        &self,
-        user: &[u8],
-        consistency: ReadConsistency,
-        deadline: Instant,
-        may_forward: bool,
-    ) -> Result<Route, Failure> {
-        self.path.cluster.check_not_restoring(None)?;
-        let is_here = |shard: &Shard| may_read(shard, consistency);
-        loop {
-            let shard_id = self.path.router.shard_of_user(user)?;
-            let route = self
-                .path
-                .router
-                .route(shard_id, deadline, may_forward, is_here)
-                .await?;
-            let Route::Here(shard) = &route else {
-                return Ok(route);
-            };
+/// Upgrades a database to the current version of its schema, unless it has that already. With
+/// `is_rollout`, that may be a version which is still being rolled out.
+pub(crate) async fn upgrade(
+    path: &RequestPath,
+    database: SqlDatabase,
+    is_rollout: bool,
+) -> Result<(), Failure> {
+    let shard_id = path.router.shard_of_user(&database.user)?;
+    let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade {
+        database: Some(database),
+        is_rollout,
+    });
+    let deadline = Instant::now() + UPGRADE_TIMEOUT;
+    let routed = path
+        .router
+        .command(shard_id, Command::own(upgrade), deadline, MAY_FORWARD)
+        .await?;
 
-            let Err(failure) = await_readable(shard, user, consistency, deadline).await else {
-                return Ok(route);
-            };
-            self.path
-                .router
-                .pause_before_retry(shard_id, failure, deadline, may_forward)
-                .await?;
+    match routed.value.reply.kind {
+        Some(reply::Kind::Failure(failure)) => Err(failure.into()),
+        kind => pb::SqlUpgraded::try_from(kind).map(drop),
+    }
+}
+
+/// Removes a database. If it is too large for one command, further commands remove the rest.
+///
+/// # Errors
+/// DATABASE_NOT_FOUND, and those of `Router::command`.
+pub(crate) async fn remove_database(
+    path: &RequestPath,
+    caller: &Caller,
+    request: SqlRemoveRequest,
+    deadline: Instant,
+    may_forward: bool,
+) -> Result<Routed<()>, Failure> {
+    let database = cirrus_kv::named_database(request.database.as_ref())?.clone();
+    let shard_id = path.router.shard_of_user(&database.user)?;
+
+    let removal = Kind::SqlRemove(pb::SqlRemove {
+        accepts_failure_reply: true,
+        request: Some(request),
+        unfinished_only: false,
+        generation: ANY_GENERATION,
+    });
+    let first_command = Command::of(caller, removal);
+    let next_command = removal_of_unfinished(&database, ANY_GENERATION);
+    remove_in_steps(
+        path,
+        shard_id,
+        first_command,
+        next_command,
+        deadline,
+        may_forward,
+    )
+    .await
+}
+
+/// Sends the first command of a removal, and repeats the next one until nothing is left.
+async fn remove_in_steps(
+    path: &RequestPath,
+    shard_id: u32,
+    first_command: Command,
+    next_command: Command,
+    deadline: Instant,
+    may_forward: bool,
+) -> Result<Routed<()>, Failure> {
+    let send = |command: Command| {
+        path.router
+            .command(shard_id, command, deadline, may_forward)
+    };
+    let first_step = send(first_command).await?;
+
+    let mut reply = first_step.value.reply;
+    while has_more_to_remove(reply)? {
+        reply = send(next_command.clone()).await?.value.reply;
+    }
+    Ok(Routed {
+        value: (),
+        leader_address: first_step.leader_address,
+    })
+}
+
+/// Stores a file that [`Import::prepare`] has checked and converted as a new database, and
+/// returns the database's size in bytes. It is stored in parts. If a part cannot be stored,
+/// undoes the import. If that is not possible, requests to the database get DATABASE_BUSY until
+/// it is removed or imported again.
+///
+/// # Errors
+/// DATABASE_EXISTS, DATABASE_BUSY, and those of `Router::command`.
+pub(crate) async fn import_database(
+    path: &RequestPath,
+    caller: &Caller,
+    database: SqlDatabase,
+    import: Import,
+    migration: u64,
+    deadline: Instant,
+) -> Result<u64, Failure> {
+    database_id(&database).check(path.cluster.sql_limits())?;
+    let shard_id = path.router.shard_of_user(&database.user)?;
+    let mut running = RunningImport {
+        path,
+        shard_id,
+        caller,
+        database,
+        deadline,
+        client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
+        last_sequence: 0,
+    };
+
+    let part_bytes = PART_BYTES.min(path.cluster.limits().write_set_bytes / 2);
+    for mut part in import.parts(part_bytes) {
+        part.migration = migration;
+        let Err(failure) = running.store_part(&part).await else {
+            continue;
+        };
+
+        // If the outcome is unknown, the import may have succeeded, so do not undo it.
+        let has_stored_parts = part.first_page != 1;
+        if has_stored_parts && failure.reason != Reason::OutcomeUnknown {
+            let generation = part.token;
+            running.undo(generation).await;
         }
+        return Err(failure);
+    }
+    Ok(import.bytes() as u64)
+}
+
+/// Returns the node that can serve reads of a user's databases with the given consistency. If
+/// that is this node, first waits until its replica is ready for them.
+///
+/// # Errors
+/// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
+pub(crate) async fn readable(
+    path: &RequestPath,
+    user: &[u8],
+    consistency: ReadConsistency,
+    deadline: Instant,
+    may_forward: bool,
+) -> Result<Route, Failure> {
+    path.cluster.check_not_restoring(None)?;
+    let is_here = |shard: &Shard| may_read(shard, consistency);
+    loop {
+        let shard_id = path.router.shard_of_user(user)?;
+        let route = path
+            .router
+            .route(shard_id, deadline, may_forward, is_here)
+            .await?;
+        let Route::Here(shard) = &route else {
+            return Ok(route);
+        };
+
+        let Err(failure) = await_readable(shard, user, consistency, deadline).await else {
+            return Ok(route);
+        };
+        path.router
+            .pause_before_retry(shard_id, failure, deadline, may_forward)
+            .await?;
     }
 }
 

@@ -21,7 +21,7 @@ use cirrus_routing::RequestPath;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::databases::Databases;
+use crate::databases::list_databases;
 use crate::schemas::Schemas;
 use crate::schemas::requests::list_request;
 
@@ -30,25 +30,11 @@ const SAMPLE_MAX: u32 = 1000;
 
 /// Serves the requests about rollouts.
 pub struct Rollouts {
-    path: RequestPath,
-    databases: Arc<Databases>,
-    schemas: Arc<Schemas>,
+    pub(crate) path: RequestPath,
+    pub(crate) schemas: Arc<Schemas>,
 }
 
 impl Rollouts {
-    /// Creates the service. `RolloutJobs` does the upgrades.
-    pub fn new(
-        path: &RequestPath,
-        databases: &Arc<Databases>,
-        schemas: &Arc<Schemas>,
-    ) -> Arc<Self> {
-        Arc::new(Rollouts {
-            path: path.clone(),
-            databases: databases.clone(),
-            schemas: schemas.clone(),
-        })
-    }
-
     /// Pauses, resumes or finishes a rollout.
     ///
     /// # Errors
@@ -200,10 +186,7 @@ impl Rollouts {
         let mut page_token = Bytes::new();
         loop {
             let request = list_request(&schema.dbname, page_token);
-            let page = self
-                .databases
-                .list_databases(Principal::Cluster, request, deadline)
-                .await?;
+            let page = list_databases(&self.path, Principal::Cluster, request, deadline).await?;
             for info in page.databases {
                 if info.schema_version < schema.version && !info.busy {
                     sample.offer(info);

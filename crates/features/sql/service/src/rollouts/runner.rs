@@ -1,7 +1,5 @@
 //! The step of a rollout: the upgrades of a page of databases.
 
-use std::sync::Arc;
-
 use cirrus_catalog::running_rollouts;
 use cirrus_control_plane::jobs::{JobWorker, NextStep, Pace, REQUEST_TIMEOUT};
 use cirrus_kv::View;
@@ -14,7 +12,8 @@ use cirrus_routing::RequestPath;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::databases::Databases;
+use crate::databases;
+use crate::databases::list_databases;
 use crate::schemas::requests::list_request;
 
 /// Maximum number of databases that one rollout upgrades at once.
@@ -30,7 +29,6 @@ pub(crate) struct RunningRollout {
 /// A node's part in the cluster's rollouts.
 pub(crate) struct RolloutJobs {
     pub(crate) path: RequestPath,
-    pub(crate) databases: Arc<Databases>,
 }
 
 impl JobWorker for RolloutJobs {
@@ -96,10 +94,7 @@ impl RolloutJobs {
             ..list_request(&running.dbname, running.stored.page_token.clone())
         };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let page = self
-            .databases
-            .list_databases(Principal::Cluster, request, deadline)
-            .await?;
+        let page = list_databases(&self.path, Principal::Cluster, request, deadline).await?;
         progress.examined = page.databases.len() as u64;
         let chosen = choose_outdated(page.databases, rollout.version, percent);
 
@@ -128,7 +123,7 @@ impl RolloutJobs {
         let is_rollout = true;
         let mut upgrades = Vec::new();
         for database in batch {
-            upgrades.push(self.databases.upgrade(database.clone(), is_rollout));
+            upgrades.push(databases::upgrade(&self.path, database.clone(), is_rollout));
         }
         let outcomes = join_all(upgrades).await;
 

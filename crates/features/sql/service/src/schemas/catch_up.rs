@@ -8,14 +8,7 @@ use tokio::time::Instant;
 
 /// The task that accepts such versions once the node has caught up with the catalog's leader.
 pub(crate) struct SchemaCatchUp {
-    path: RequestPath,
-}
-
-impl SchemaCatchUp {
-    /// Creates the task. It does nothing until it is started.
-    pub(crate) fn new(path: &RequestPath) -> Self {
-        SchemaCatchUp { path: path.clone() }
-    }
+    pub(crate) path: RequestPath,
 }
 
 impl Task for SchemaCatchUp {

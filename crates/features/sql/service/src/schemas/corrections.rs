@@ -21,6 +21,7 @@ use cirrus_sql_evaluator::SchemaCorrection;
 use prost::Message as _;
 use tokio::time::Instant;
 
+use crate::databases::list_databases;
 use crate::schemas::Schemas;
 use crate::schemas::requests::list_request;
 
@@ -212,10 +213,7 @@ impl Schemas {
         let mut page_token = Bytes::new();
         while count < COUNTED_DATABASES_MAX {
             let listing = list_request(dbname, page_token);
-            let listed = self
-                .databases
-                .list_databases(Principal::Cluster, listing, until)
-                .await;
+            let listed = list_databases(&self.path, Principal::Cluster, listing, until).await;
             let page = match listed {
                 Ok(page) => page,
                 Err(failure) if count == 0 => return Count::Unknown(failure),

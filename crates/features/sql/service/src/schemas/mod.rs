@@ -9,22 +9,12 @@ use std::sync::Arc;
 use cirrus_quarantine::Quarantine;
 use cirrus_routing::RequestPath;
 
-use crate::databases::Databases;
-
 /// Serves the requests about schemas.
 pub struct Schemas {
-    path: RequestPath,
-    databases: Arc<Databases>,
+    pub(crate) path: RequestPath,
 }
 
 impl Schemas {
-    pub(crate) fn new(path: &RequestPath, databases: &Arc<Databases>) -> Arc<Self> {
-        Arc::new(Schemas {
-            path: path.clone(),
-            databases: databases.clone(),
-        })
-    }
-
     pub(crate) fn quarantine(&self) -> Arc<Quarantine> {
         self.path.evaluators.quarantine().clone()
     }

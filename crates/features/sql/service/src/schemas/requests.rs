@@ -21,6 +21,8 @@ use cirrus_sql_evaluator::SchemaChange;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::databases;
+use crate::databases::list_databases;
 use crate::schemas::Schemas;
 
 /// Maximum number of databases in each list of a schema's status.
@@ -150,10 +152,7 @@ impl Schemas {
         let mut page_token = Bytes::new();
         loop {
             let listing = list_request(&dbname, page_token);
-            let page = self
-                .databases
-                .list_databases(Principal::Cluster, listing, deadline)
-                .await?;
+            let page = list_databases(&self.path, Principal::Cluster, listing, deadline).await?;
             for info in page.databases {
                 *counts_by_version.entry(info.schema_version).or_default() += 1;
                 name_in_status(info, &withdrawn, &mut status);
@@ -223,10 +222,8 @@ impl Schemas {
         let mut page_token = Bytes::new();
         loop {
             let listing = list_request(dbname, page_token);
-            let page = self
-                .databases
-                .list_databases(Principal::Cluster, listing, step_deadline())
-                .await?;
+            let page =
+                list_databases(&self.path, Principal::Cluster, listing, step_deadline()).await?;
             for info in page.databases {
                 totals.examined += 1;
                 let database = match info.database {
@@ -259,7 +256,7 @@ impl Schemas {
         totals: &mut SqlMigrateDatabasesResponse,
     ) {
         let is_rollout = false;
-        let Err(failure) = self.databases.upgrade(database, is_rollout).await else {
+        let Err(failure) = databases::upgrade(&self.path, database, is_rollout).await else {
             totals.upgraded += 1;
             return;
         };

@@ -30,7 +30,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use crate::databases::Databases;
+use crate::databases::readable;
 
 /// Minimum size of the contents of an export's message, in bytes. Only the last message may be
 /// smaller.
@@ -225,7 +225,7 @@ pub(crate) trait Streamed: Send + Sized + 'static {
 
 /// Starts exports and queries with streamed results.
 pub(crate) struct DatabaseStreams {
-    databases: Arc<Databases>,
+    path: RequestPath,
     sql: Arc<SqlFeature>,
     /// Their flow-control windows are so large that a stream whose reader stalls blocks no other.
     channels: NodeChannels,
@@ -234,16 +234,12 @@ pub(crate) struct DatabaseStreams {
 }
 
 impl DatabaseStreams {
-    pub(crate) fn new(
-        path: &RequestPath,
-        databases: &Arc<Databases>,
-        sql: &Arc<SqlFeature>,
-    ) -> Self {
+    pub(crate) fn new(path: &RequestPath, sql: &Arc<SqlFeature>) -> Self {
         let limits = path.cluster.sql_limits();
         let windows =
             Windows::for_slow_streams(limits.exports.saturating_add(limits.query_streams));
         DatabaseStreams {
-            databases: databases.clone(),
+            path: path.clone(),
             sql: sql.clone(),
             channels: path.replication.channels(windows),
             idle: Duration::from_millis(limits.stream_idle_ms),
@@ -271,12 +267,9 @@ impl DatabaseStreams {
 
         let user = resource.user().unwrap_or_default();
         let may_forward = !context.is_forwarded;
-        let readable = self
-            .databases
-            .readable(user, consistency, deadline, may_forward)
-            .await?;
+        let route = readable(&self.path, user, consistency, deadline, may_forward).await?;
         let (mut sender, stream) = StreamSender::new(R::SUBJECT, deadline, self.idle, permit);
-        match readable {
+        match route {
             Route::Here(shard) => {
                 // As for any read, the replica decides again.
                 let policy = rights.for_read(&shard, consistency, deadline).await?;

@@ -1,7 +1,5 @@
 //! `Sql.Import`: receives a file of limited size, and stores it as a database.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use cirrus_auth::{Action, needs};
 use cirrus_gateway::{Gateway, Messages, Meter, RequestContext, time_allowed};
@@ -14,6 +12,7 @@ use futures::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
 use crate::SqlService;
+use crate::databases::import_database;
 
 /// Receives the file, and stores it as the database that the first message names.
 pub(crate) async fn run(
@@ -63,7 +62,7 @@ pub(crate) async fn run(
 
     // If the client disconnects, this future is dropped. A separate task therefore stores the
     // database, so that it is stored completely or not at all.
-    let databases = Arc::clone(&sql.databases);
+    let path = sql.path.clone();
     let caller = context.caller.clone();
     let failed = |error| Failure::internal(format!("the import failed: {error}"));
     let storing = tokio::spawn(async move {
@@ -78,9 +77,7 @@ pub(crate) async fn run(
             Some(migration) => migration,
             None => last_migration_of_file(mark, &database.dbname, schema.as_ref())?,
         };
-        databases
-            .import_database(&caller, database, prepared, migration, deadline)
-            .await
+        import_database(&path, &caller, database, prepared, migration, deadline).await
     });
     let size_bytes = storing.await.map_err(failed)??;
     Ok(SqlImportResponse { size_bytes })
