@@ -9,15 +9,15 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{SqlTryUpgrade, StoredSchema, query};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
     SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabase, SqlDatabaseInfo,
     SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse, SqlUpgradeTrial,
 };
 use cirrus_proto::{Failure, Principal};
-use cirrus_quarantine::Suspect;
 use cirrus_routing::RequestPath;
+use cirrus_sql_evaluator::SchemaChange;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -79,7 +79,7 @@ impl Rollouts {
             .await?;
         let replaced_versions = change.unused_versions.clone();
 
-        let schema = self.candidate(change, deadline).await?;
+        let schema = self.schemas.dry_run(change, deadline, candidate).await??;
         let tried = self
             .try_upgrades(&schema, size, usize::MAX, last_start, deadline)
             .await?;
@@ -145,29 +145,6 @@ impl Rollouts {
             .try_into()
     }
 
-    /// Returns the schema that would be current if the request were applied: the next version, or
-    /// the present one if the request changes nothing. Stores nothing.
-    async fn candidate(
-        &self,
-        request: SqlPutSchemaRequest,
-        deadline: Instant,
-    ) -> Result<StoredSchema, Failure> {
-        let dbname = request.dbname.clone();
-        let mut change = self.schemas.begin_schema_change(dbname, deadline).await?;
-
-        let limits = *self.path.cluster.sql_limits();
-        let source = request.encode_to_vec();
-        let plan = move || -> Result<StoredSchema, Failure> {
-            change.put(&request, &limits)?;
-            Ok(change.current().clone())
-        };
-
-        let quarantine = self.schemas.quarantine();
-        threads::spawn_blocking(move || quarantine.run(&Suspect::definition(&source), plan)?)
-            .await
-            .map_err(Failure::internal)?
-    }
-
     /// Samples the databases that the schema would upgrade.
     async fn sample(
         &self,
@@ -199,6 +176,17 @@ impl Rollouts {
             }
         }
     }
+}
+
+/// Returns the schema that would be current if the request were applied: the next version, or the
+/// present one if the request changes nothing.
+fn candidate(
+    mut change: SchemaChange,
+    request: &SqlPutSchemaRequest,
+    limits: &SqlLimits,
+) -> Result<StoredSchema, Failure> {
+    change.put(request, limits)?;
+    Ok(change.current().clone())
 }
 
 /// Checks the size of the sample that a request asks for. 0 stands for the default.

@@ -12,13 +12,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_platform::threads;
 use cirrus_proto::internal::v1::StoredSchema;
 use cirrus_proto::v1::{SqlDatabaseInfo, SqlPutSchemaRequest, SqlPutSchemaResponse};
 use cirrus_proto::{Failure, Principal, Reason};
-use cirrus_quarantine::Suspect;
-use cirrus_sql_evaluator::SchemaCorrection;
-use prost::Message as _;
+use cirrus_sql_evaluator::SchemaChange;
 use tokio::time::Instant;
 
 use crate::databases::list_databases;
@@ -30,15 +27,6 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A count ends once it has found this many databases, so that a refusal need not list millions.
 const COUNTED_DATABASES_MAX: usize = 1000;
-
-/// What a count of databases has found.
-enum Count {
-    Zero,
-    Exactly(usize),
-    AtLeast(usize),
-    /// It has failed before it found any.
-    Unknown(Failure),
-}
 
 impl Schemas {
     /// Stores the next version of a schema, and returns once every shard requires it. If the schema
@@ -97,7 +85,8 @@ impl Schemas {
         deadline: Instant,
     ) -> Result<(), Failure> {
         request.unused_versions.clear();
-        let Some(correction) = self.find_correction(request, deadline).await? else {
+        let search = self.dry_run(request.clone(), deadline, SchemaChange::find_correction);
+        let Some(correction) = search.await? else {
             return Ok(());
         };
 
@@ -116,26 +105,6 @@ impl Schemas {
         Ok(())
     }
 
-    async fn find_correction(
-        &self,
-        request: &SqlPutSchemaRequest,
-        deadline: Instant,
-    ) -> Result<Option<SchemaCorrection>, Failure> {
-        let change = self
-            .begin_schema_change(request.dbname.clone(), deadline)
-            .await?;
-
-        let request = request.clone();
-        let limits = *self.path.cluster.sql_limits();
-        let source = request.encode_to_vec();
-        let search = move || change.find_correction(&request, &limits);
-
-        let quarantine = self.quarantine();
-        threads::spawn_blocking(move || quarantine.run(&Suspect::definition(&source), search))
-            .await
-            .map_err(Failure::internal)?
-    }
-
     /// Says why the versions from `first` on must not be replaced, and what to do instead. Returns
     /// `None` if no database needs them. Never advises withdrawing a version that databases may
     /// use, since the live code may depend on it.
@@ -151,10 +120,9 @@ impl Schemas {
         let schema = self.schema_record(dbname.to_owned(), deadline).await?;
         let is_counted = |info: &SqlDatabaseInfo| needs_versions_from(first, info, &schema);
         let subject = match self.count_databases(dbname, &is_counted, deadline).await {
-            Count::Zero => return Ok(None),
-            Count::Exactly(count) => databases_have(count),
-            Count::AtLeast(count) => format!("at least {}", databases_have(count)),
-            Count::Unknown(failure) => {
+            Ok(Some(subject)) => subject,
+            Ok(None) => return Ok(None),
+            Err(failure) => {
                 return Ok(Some(format!(
                     "the databases that have run version {first} could not be counted \
                      ({failure}); retry the command"
@@ -177,15 +145,13 @@ impl Schemas {
                 let is_counted = |info: &SqlDatabaseInfo| is_stranded(info, &schema);
                 self.count_databases(dbname, &is_counted, deadline).await
             }
-            Err(failure) => Count::Unknown(failure),
+            Err(failure) => Err(failure),
         };
 
         let status = format!("`cirrus sql schema status {dbname}`");
         let subject = match count {
-            Count::Zero => return None,
-            Count::Exactly(count) => databases_have(count),
-            Count::AtLeast(count) => format!("at least {}", databases_have(count)),
-            Count::Unknown(failure) => {
+            Ok(subject) => subject?,
+            Err(failure) => {
                 return Some(format!(
                     "a database may have run a version of schema {dbname} just before the version \
                      was withdrawn, and checking the databases failed ({failure}): see {status}"
@@ -199,13 +165,15 @@ impl Schemas {
         ))
     }
 
-    /// Counts some of a dbname's databases. Leaves half of the time until `deadline` to the caller.
+    /// Counts some of a dbname's databases. Returns the beginning of a sentence about them, such as
+    /// "3 databases have", or `None` if there are none. Only fails before it has found any.
+    /// Leaves half of the time until `deadline` to the caller.
     async fn count_databases(
         &self,
         dbname: &str,
         is_counted: &(dyn Fn(&SqlDatabaseInfo) -> bool + Sync),
         deadline: Instant,
-    ) -> Count {
+    ) -> Result<Option<String>, Failure> {
         let now = Instant::now();
         let until = now + COUNT_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
 
@@ -216,20 +184,17 @@ impl Schemas {
             let listed = list_databases(&self.path, Principal::Cluster, listing, until).await;
             let page = match listed {
                 Ok(page) => page,
-                Err(failure) if count == 0 => return Count::Unknown(failure),
+                Err(failure) if count == 0 => return Err(failure),
                 Err(_) => break,
             };
             count += page.databases.into_iter().filter(is_counted).count();
 
             page_token = page.next_page_token;
             if page_token.is_empty() {
-                return match count {
-                    0 => Count::Zero,
-                    count => Count::Exactly(count),
-                };
+                return Ok((count > 0).then(|| databases_have(count)));
             }
         }
-        Count::AtLeast(count)
+        Ok(Some(format!("at least {}", databases_have(count))))
     }
 }
 

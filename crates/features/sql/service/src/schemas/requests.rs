@@ -10,14 +10,17 @@ use cirrus_catalog::offers_dbfile;
 use cirrus_catalog::schemas::not_found;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{self as pb, StoredSchema, query};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
     SqlDatabase, SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
     SqlListSchemasRequest, SqlListSchemasResponse, SqlMigrateDatabasesResponse,
-    SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState,
-    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
+    SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout,
+    SqlRolloutState, SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
 };
 use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_quarantine::Suspect;
 use cirrus_sql_evaluator::SchemaChange;
+use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -35,9 +38,31 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Schemas {
-    /// Begins a change to a dbname's schema that is never stored, for a dry run. Fails with
-    /// NOT_READY if this node's catalog lacks the schema's latest change.
-    pub(crate) async fn begin_schema_change(
+    /// Runs `work` on another thread, with a change to the request's schema that is never stored.
+    ///
+    /// # Errors
+    /// QUARANTINED, and those of [`Self::begin_schema_change`].
+    pub(crate) async fn dry_run<T: Send + 'static>(
+        &self,
+        request: SqlPutSchemaRequest,
+        deadline: Instant,
+        work: fn(SchemaChange, &SqlPutSchemaRequest, &SqlLimits) -> T,
+    ) -> Result<T, Failure> {
+        let dbname = request.dbname.clone();
+        let change = self.begin_schema_change(dbname, deadline).await?;
+
+        let limits = *self.path.cluster.sql_limits();
+        let source = request.encode_to_vec();
+        let plan = move || work(change, &request, &limits);
+        let quarantine = self.path.evaluators.quarantine().clone();
+        threads::spawn_blocking(move || quarantine.run(&Suspect::definition(&source), plan))
+            .await
+            .map_err(Failure::internal)?
+    }
+
+    /// Begins a change to a dbname's schema. Fails with NOT_READY if this node's catalog lacks the
+    /// schema's latest change.
+    async fn begin_schema_change(
         &self,
         dbname: String,
         deadline: Instant,
