@@ -5,7 +5,7 @@ use cirrus_gateway::trace::TraceParent;
 use cirrus_gateway::{Gateway, Meter, Method, Need, Operation, RequestContext, Routed};
 use cirrus_proto::internal::v1::{SqlOneShotBatch, SqlOneShotResults, reply};
 use cirrus_proto::{Failure, Reason, v1};
-use cirrus_sql::json_rpc::{Answer, Call, check_offered};
+use cirrus_sql::json_rpc::{Answer, Call};
 use cirrus_sql_evaluator::{only_refuses_one_shot, result_sets};
 
 use crate::operations::{Dialect, RUN, execute, remove, run_on_connection, send_until_known};
@@ -141,7 +141,7 @@ impl Operation for SphivedbCall<'_> {
             .schemas
             .is_offered_locally(database.dbfile, &database.dbname)
         {
-            check_offered_at_leader(sql, gateway, context, &call, &database).await?;
+            check_offered_at_leader(sql, gateway, context, &database).await?;
         }
 
         let answer = match call {
@@ -181,7 +181,6 @@ async fn check_offered_at_leader(
     sql: &SqlService,
     gateway: &Gateway,
     context: &RequestContext,
-    call: &Call,
     database: &v1::SqlDatabase,
 ) -> Result<(), Failure> {
     // Asking is work, so it needs a right and is charged.
@@ -191,15 +190,9 @@ async fn check_offered_at_leader(
     let meter = Meter::new(gateway.evaluators(), &context.caller, &database.user);
     let running = meter.enter(context.deadline).await?;
 
-    let dbfile = database.dbfile;
-    let (has_dbfile, has_dbname) = sql
-        .schemas
-        .sphivedb_offers(dbfile, &database.dbname, context.deadline)
+    sql.schemas
+        .check_offered(database.dbfile, &database.dbname, context.deadline)
         .await?;
-    // `check_offered` expects the range of offered dbfiles. If the request's dbfile is not offered,
-    // its bitwise complement serves as a range that excludes it.
-    let offered = if has_dbfile { dbfile } else { !dbfile };
-    check_offered(call, &(offered..=offered), |_| has_dbname)?;
 
     // The call's shard will count it towards the quota, so it must not count here too.
     running.refund();

@@ -13,7 +13,7 @@
 mod request;
 mod response;
 
-pub use request::{Call, Incoming, check_offered};
+pub use request::{Call, Incoming, not_offered};
 pub use response::Answer;
 
 /// Maximum number of calls in the body of one HTTP request.

@@ -1,7 +1,5 @@
 //! Parses the body of an HTTP request into calls.
 
-use std::ops::RangeInclusive;
-
 use cirrus_proto::json::replace_lone_surrogates;
 use cirrus_proto::{Failure, Reason};
 use serde_json::Value;
@@ -106,24 +104,8 @@ impl Incoming {
     }
 }
 
-/// Refuses a call with an unknown dbfile or dbname, as SPHiveDB does. `is_offered` receives the
-/// dbname in lower case, since SPHiveDB ignores case.
-pub fn check_offered(
-    call: &Call,
-    dbfiles: &RangeInclusive<u32>,
-    is_offered: impl FnOnce(&str) -> bool,
-) -> Result<(), Failure> {
-    let DatabaseId { dbfile, dbname, .. } = call.database();
-    if !dbfiles.contains(dbfile) {
-        return Err(invalid("dbfile"));
-    }
-    if !is_offered(&dbname.to_ascii_lowercase()) {
-        return Err(invalid("dbname"));
-    }
-    Ok(())
-}
-
-fn invalid(field: &str) -> Failure {
+/// Returns SPHiveDB's refusal of a call whose `field`, "dbfile" or "dbname", is unknown.
+pub fn not_offered(field: &str) -> Failure {
     Failure::new(Reason::InvalidField, format!("invalid {field}")).with("field", field)
 }
 
@@ -172,7 +154,7 @@ fn parse_database(params: &Value) -> Result<DatabaseId, RpcError> {
     };
 
     // A number that is too large is refused like any other dbfile that is not offered.
-    let dbfile = u32::try_from(dbfile).map_err(|_| RpcError::from(invalid("dbfile")))?;
+    let dbfile = u32::try_from(dbfile).map_err(|_| RpcError::from(not_offered("dbfile")))?;
     Ok(DatabaseId::new(dbfile, user.to_owned(), dbname))
 }
 

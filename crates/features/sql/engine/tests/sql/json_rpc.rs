@@ -2,7 +2,7 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_sql::json_rpc::{Answer, BATCH_CALLS_MAX, Call, Incoming, check_offered};
+use cirrus_sql::json_rpc::{Answer, BATCH_CALLS_MAX, Call, Incoming, not_offered};
 use cirrus_sql::{Removal, Request, SphivedbConfig};
 
 use crate::shard::{Shard, schemas_of};
@@ -25,9 +25,14 @@ fn post(shard: &mut Shard, body: &str) -> String {
     let outcomes: Vec<Result<Answer, Failure>> = calls
         .iter()
         .map(|call| {
-            check_offered(call, config.dbfiles.as_ref().unwrap(), |dbname| {
-                schemas.contains_key(dbname)
-            })?;
+            let id = call.database();
+            if !config.dbfiles.as_ref().unwrap().contains(&id.dbfile) {
+                return Err(not_offered("dbfile"));
+            }
+            if !schemas.contains_key(&id.dbname.to_ascii_lowercase()) {
+                return Err(not_offered("dbname"));
+            }
+
             match call {
                 Call::Execute {
                     database,

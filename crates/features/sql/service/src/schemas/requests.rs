@@ -19,6 +19,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::Suspect;
+use cirrus_sql::json_rpc::not_offered;
 use cirrus_sql_evaluator::SchemaChange;
 use prost::Message as _;
 use tokio::sync::mpsc;
@@ -117,6 +118,19 @@ impl Schemas {
             return Err(not_found(&record.dbname));
         }
         Ok(record)
+    }
+
+    /// Like [`Self::stored_schema`], but returns `None` if the dbname has no schema.
+    pub(crate) async fn find_schema(
+        &self,
+        dbname: &str,
+        deadline: Instant,
+    ) -> Result<Option<StoredSchema>, Failure> {
+        match self.stored_schema(dbname.to_owned(), deadline).await {
+            Ok(schema) => Ok(Some(schema)),
+            Err(failure) if failure.reason == Reason::SchemaNotFound => Ok(None),
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Like [`Self::stored_schema`], but returns version 0 if all versions are withdrawn.
@@ -330,33 +344,35 @@ impl Schemas {
         is_offered == Ok(true)
     }
 
-    /// Returns whether clients may use this dbfile through SPHiveDB's protocol, and whether they
-    /// may use this dbname. If this node's copy of the catalog does not allow both, asks the
-    /// catalog's leader, whose copy may be newer.
+    /// Asks the catalog's leader, whose copy may be newer than this node's, whether clients may use
+    /// this dbfile and this dbname through SPHiveDB's protocol.
     ///
     /// # Errors
-    /// Those of [`Router::query`](cirrus_routing::Router::query).
-    pub async fn sphivedb_offers(
+    /// INVALID_FIELD if they may not, and those of
+    /// [`Router::query`](cirrus_routing::Router::query).
+    pub(crate) async fn check_offered(
         &self,
         dbfile: u32,
         dbname: &str,
         deadline: Instant,
-    ) -> Result<(bool, bool), Failure> {
+    ) -> Result<(), Failure> {
         if self.is_offered_locally(dbfile, dbname) {
-            return Ok((true, true));
+            return Ok(());
         }
 
         let query = query::Kind::SqlGetSphivedbSettings(pb::Done {});
         let answer = self.path.router.ask_catalog(query, deadline).await?;
         let settings = pb::StoredSphivedbSettings::try_from(answer)?;
+        let schema = self.find_schema(dbname, deadline).await?;
 
+        if !offers_dbfile(&settings, dbfile) {
+            return Err(not_offered("dbfile"));
+        }
         // A dbname is offered if it has a schema.
-        let offers_dbname = match self.stored_schema(dbname.to_owned(), deadline).await {
-            Ok(_) => true,
-            Err(failure) if failure.reason == Reason::SchemaNotFound => false,
-            Err(failure) => return Err(failure),
-        };
-        Ok((offers_dbfile(&settings, dbfile), offers_dbname))
+        if schema.is_none() {
+            return Err(not_offered("dbname"));
+        }
+        Ok(())
     }
 }
 

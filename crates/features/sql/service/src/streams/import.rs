@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cirrus_auth::{Action, needs};
 use cirrus_gateway::{Gateway, Messages, Meter, RequestContext, time_allowed};
 use cirrus_platform::threads;
-use cirrus_proto::v1::{SqlGetSchemaRequest, SqlImportRequest, SqlImportResponse, SqlSchema};
+use cirrus_proto::v1::{SqlImportRequest, SqlImportResponse, SqlSchema};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{ExportMark, last_migration_of_file};
 use cirrus_sql_evaluator::database_id;
@@ -56,8 +56,9 @@ pub(crate) async fn run(
 
     let schema = match stated_migration {
         Some(_) => None,
-        None => schema_of(sql, &database.dbname, deadline).await?,
+        None => sql.schemas.find_schema(&database.dbname, deadline).await?,
     };
+    let schema = schema.map(SqlSchema::from);
     let mark = ExportMark::read(&file);
 
     // If the client disconnects, this future is dropped. A separate task therefore stores the
@@ -92,22 +93,6 @@ fn stated_migration(migration: u64, has_had_no_migration: bool) -> Result<Option
             "cannot be combined with migration; set only one of the two",
         )),
         _ => Ok(Some(migration)),
-    }
-}
-
-/// Returns the current schema of a dbname, if it has one.
-async fn schema_of(
-    sql: &SqlService,
-    dbname: &str,
-    deadline: Instant,
-) -> Result<Option<SqlSchema>, Failure> {
-    let request = SqlGetSchemaRequest {
-        dbname: dbname.to_owned(),
-    };
-    match sql.schemas.get_schema(request, deadline).await {
-        Ok(response) => Ok(response.schema),
-        Err(failure) if failure.reason == Reason::SchemaNotFound => Ok(None),
-        Err(failure) => Err(failure),
     }
 }
 
