@@ -10,7 +10,7 @@ use cirrus_gateway::{
 };
 use cirrus_platform::requesters;
 use cirrus_platform::retry::RetryPolicy;
-use cirrus_proto::internal::v1::{SqlExecute, command, reply};
+use cirrus_proto::internal::v1::{Done, SqlExecute, command, reply};
 use cirrus_proto::{Failure, Principal, Reason, v1};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -77,8 +77,7 @@ cirrus_gateway::handlers! {
     v1::SqlQueryAllRequest => stream, Need::Data,
         |gateway, context, request| {
             let permit = sql.capacity.fleet_queries.try_acquire(context.tenant)?;
-            let cluster = gateway.cluster();
-            fleet::start(cluster, &gateway.shards, &gateway.stopping, permit, context, request)
+            fleet::start(gateway, permit, context, request)
         };
     v1::SqlRemoveRequest => routed, Need::Data,
         |gateway, context, request| remove(sql, gateway, context, request).await;
@@ -115,7 +114,11 @@ cirrus_gateway::handlers! {
             sql.rollouts.try_schema(request, deadline).await
         };
     v1::SqlChangeRolloutRequest => one, Need::Right(Action::Schema),
-        |_, context, request| sql.rollouts.change(request, context.deadline).await;
+        |gateway, context, request| {
+            let router = gateway.router();
+            let reply = router.change_and_propagate(request.into(), context.deadline).await?;
+            Ok(v1::SqlChangeRolloutResponse { rollout: Some(reply.try_into()?) })
+        };
     v1::SqlWithdrawSchemaRequest => one, Need::Right(Action::Schema),
         |gateway, context, request| {
             let router = gateway.router();
@@ -139,8 +142,11 @@ cirrus_gateway::handlers! {
             migration::start(&sql.schemas, permit, request)
         };
     v1::SqlPutSphivedbSettingsRequest => one, Need::Right(Action::Schema),
-        |_, context, request| {
-            sql.schemas.put_sphivedb_settings(request, context.deadline).await
+        |gateway, context, request| {
+            let router = gateway.router();
+            let reply = router.change_and_propagate(request.into(), context.deadline).await?;
+            Done::try_from(reply)?;
+            Ok(v1::SqlPutSphivedbSettingsResponse {})
         };
 }
 

@@ -27,11 +27,7 @@ fn sql_of_command(kind: &command::Kind) -> Option<String> {
     match kind {
         command::Kind::SqlExecute(execute) => {
             // Only SPHiveDB's clients send scripts.
-            let quotes = if execute.scripts {
-                DoubleQuotes::NamesOrStrings
-            } else {
-                DoubleQuotes::Names
-            };
+            let quotes = DoubleQuotes::with_strings_if(execute.scripts);
             sql_of(&execute.request.as_ref()?.statements, quotes)
         }
         command::Kind::SqlRun(run) => match run.action.as_ref()? {

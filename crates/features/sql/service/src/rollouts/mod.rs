@@ -12,8 +12,8 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::{SqlTryUpgrade, StoredSchema, query};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
-    SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabase, SqlDatabaseInfo,
-    SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse, SqlUpgradeTrial,
+    SqlDatabase, SqlDatabaseInfo, SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse,
+    SqlUpgradeTrial,
 };
 use cirrus_proto::{Failure, Principal};
 use cirrus_routing::RequestPath;
@@ -35,25 +35,6 @@ pub struct Rollouts {
 }
 
 impl Rollouts {
-    /// Pauses, resumes or finishes a rollout.
-    ///
-    /// # Errors
-    /// CHANGE_REFUSED, INVALID_FIELD, and those of `Router::command`.
-    pub async fn change(
-        &self,
-        request: SqlChangeRolloutRequest,
-        deadline: Instant,
-    ) -> Result<SqlChangeRolloutResponse, Failure> {
-        let reply = self
-            .path
-            .router
-            .change_and_propagate(request.into(), deadline)
-            .await?;
-        Ok(SqlChangeRolloutResponse {
-            rollout: Some(reply.try_into()?),
-        })
-    }
-
     /// Tests a schema without storing it, by upgrading private copies of a sample of its databases.
     /// Begins no further upgrade in the last quarter of the time until the deadline.
     ///

@@ -14,8 +14,8 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
     SqlDatabase, SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
     SqlListSchemasRequest, SqlListSchemasResponse, SqlMigrateDatabasesResponse,
-    SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout,
-    SqlRolloutState, SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
+    SqlPutSchemaRequest, SqlRollout, SqlRolloutState, SqlSchemaStatusRequest,
+    SqlSchemaStatusResponse, SqlVersionCount,
 };
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::Suspect;
@@ -312,25 +312,6 @@ impl Schemas {
                 totals.failed += 1;
             }
         }
-    }
-
-    /// Sets which dbfiles clients may use through SPHiveDB's protocol. A dbfile is the number in a
-    /// database's name.
-    ///
-    /// # Errors
-    /// Those of [`Router::command`](cirrus_routing::Router::command).
-    pub async fn put_sphivedb_settings(
-        &self,
-        request: SqlPutSphivedbSettingsRequest,
-        deadline: Instant,
-    ) -> Result<SqlPutSphivedbSettingsResponse, Failure> {
-        let pb::Done {} = self
-            .path
-            .router
-            .change_and_propagate(request.into(), deadline)
-            .await?
-            .try_into()?;
-        Ok(SqlPutSphivedbSettingsResponse {})
     }
 
     /// Whether this node's catalog, which may lag or be missing, lets SPHiveDB's protocol offer

@@ -15,7 +15,6 @@ use cirrus_gateway::{Messages, Meter, RequestContext, Shards, check_consistency,
 use cirrus_limiter::Permit;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
-use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_proto::v1::{
     SqlDatabase, SqlExportRequest, SqlExportResponse, SqlQueryStreamRequest,
@@ -187,7 +186,7 @@ pub(crate) trait Streamed: Send + Sized + 'static {
 
     /// The name of the streamed data in messages to clients, for example "export".
     const SUBJECT: &'static str;
-    /// Whether SQLite runs. If not, the request also works in quarantine.
+    /// Whether SQLite runs the request's statements. If not, it also works in quarantine.
     const RUNS_SQL: bool;
 
     /// Names the rights that the caller needs.
@@ -203,9 +202,6 @@ pub(crate) trait Streamed: Send + Sized + 'static {
 
     /// Returns the request's consistency as an unchecked number.
     fn consistency(&self) -> i32;
-
-    /// Checks the fields that only this kind of request has.
-    fn check(&self, limits: &Limits) -> Result<(), Failure>;
 
     /// Produces the messages. This blocks the thread.
     fn produce(
@@ -259,7 +255,9 @@ impl DatabaseStreams {
         // the maximum deadline at the latest.
         let deadline = context.long_deadline(&shards.deadlines());
         let consistency = check_consistency(request.consistency())?;
-        request.check(&shards.limits())?;
+        if R::RUNS_SQL {
+            cirrus_kv::statements(request.statements(), &shards.limits())?;
+        }
 
         let rights = shards.rights();
         let resource = needs::database(request.database())?;
@@ -344,10 +342,6 @@ impl Streamed for SqlExportRequest {
         self.consistency
     }
 
-    fn check(&self, _: &Limits) -> Result<(), Failure> {
-        Ok(())
-    }
-
     fn produce(
         &self,
         sql: &SqlFeature,
@@ -407,10 +401,6 @@ impl Streamed for SqlQueryStreamRequest {
 
     fn statements(&self) -> &[SqlStatement] {
         &self.statements
-    }
-
-    fn check(&self, limits: &Limits) -> Result<(), Failure> {
-        cirrus_kv::statements(&self.statements, limits).map(drop)
     }
 
     fn produce(

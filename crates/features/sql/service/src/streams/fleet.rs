@@ -9,7 +9,7 @@ use cirrus_auth::{Resource, needs};
 use cirrus_evaluator::KillOnDrop;
 use cirrus_gateway::slow_log::Subject;
 use cirrus_gateway::{
-    Messages, Meter, RequestContext, Shards, Stopping, check_consistency, messages_of,
+    Gateway, Messages, Meter, RequestContext, Shards, check_consistency, messages_of,
 };
 use cirrus_limiter::Permit;
 use cirrus_platform::retry::RetryPolicy;
@@ -56,13 +56,13 @@ struct Unread {
 
 /// Authorizes and validates the request, and runs it in a task of its own.
 pub(crate) fn start(
-    cluster: &Arc<ClusterView>,
-    shards: &Arc<Shards>,
-    stopping: &Stopping,
+    gateway: &Gateway,
     permit: Permit,
     context: &RequestContext,
     mut request: SqlQueryAllRequest,
 ) -> Result<Messages<SqlQueryAllResponse>, Failure> {
+    let cluster = gateway.cluster();
+    let shards = &gateway.shards;
     shards.rights().check(&context.caller, |check| {
         needs::of_sql_query(Resource::Databases(Some(&request.dbname)), check)
     })?;
@@ -84,7 +84,7 @@ pub(crate) fn start(
         summary,
         messages,
     };
-    let stopping = stopping.clone();
+    let stopping = gateway.stopping.clone();
     let context = context.clone();
     tokio::spawn(async move {
         let subject = Subject::Sql(None, query.request.statement.as_slice());
