@@ -302,7 +302,7 @@ impl<'r> Stream<'r> {
         let answered_steps = results.step_count();
         for step in batch.steps.into_iter().skip(answered_steps) {
             if let Some(condition) = step.condition
-                && !holds_after(&condition, &results, self.is_autocommit())
+                && !holds_after(&condition, Some(&results), self.is_autocommit())
             {
                 results.push_skipped();
                 continue;
@@ -365,7 +365,7 @@ impl<'r> Stream<'r> {
         let mut statements = Vec::new();
         for step in steps.iter().take(limits.statements) {
             let is_first = statements.is_empty();
-            let runs = |condition| holds_without_failures(condition, is_first);
+            let runs = |condition| holds_after(condition, None, is_first);
             if !step.condition.as_ref().is_none_or(runs) {
                 return None;
             }
@@ -590,7 +590,7 @@ fn fail_transaction(steps: &[Step], failure: &Failure) -> BatchResult {
     let mut results = BatchResult::default();
     for step in steps {
         let is_due = match &step.condition {
-            Some(condition) => holds_after(condition, &results, is_autocommit),
+            Some(condition) => holds_after(condition, Some(&results), is_autocommit),
             None => true,
         };
         if is_due || may_have_committed {
@@ -602,25 +602,13 @@ fn fail_transaction(steps: &[Step], failure: &Failure) -> BatchResult {
     results
 }
 
-/// Whether a condition holds after the steps that have these results.
-fn holds_after(condition: &Condition, results: &BatchResult, is_autocommit: bool) -> bool {
+/// Whether a condition holds after the steps that have these results. `None` stands for earlier
+/// steps that have all succeeded.
+fn holds_after(condition: &Condition, results: Option<&BatchResult>, is_autocommit: bool) -> bool {
     let holds = |operand: &Condition| holds_after(operand, results, is_autocommit);
     match condition {
-        Condition::Ok { step } => results.has_succeeded(*step),
-        Condition::Error { step } => results.has_failed(*step),
-        Condition::Not { cond } => !holds(cond),
-        Condition::And { conds } => conds.iter().all(holds),
-        Condition::Or { conds } => conds.iter().any(holds),
-        Condition::IsAutocommit => is_autocommit,
-    }
-}
-
-/// Whether a condition holds if all earlier steps have succeeded.
-fn holds_without_failures(condition: &Condition, is_autocommit: bool) -> bool {
-    let holds = |operand: &Condition| holds_without_failures(operand, is_autocommit);
-    match condition {
-        Condition::Ok { .. } => true,
-        Condition::Error { .. } => false,
+        Condition::Ok { step } => results.is_none_or(|results| results.has_succeeded(*step)),
+        Condition::Error { step } => results.is_some_and(|results| results.has_failed(*step)),
         Condition::Not { cond } => !holds(cond),
         Condition::And { conds } => conds.iter().all(holds),
         Condition::Or { conds } => conds.iter().any(holds),
