@@ -30,13 +30,13 @@ impl Definition {
         shards: &Shards,
         limits: &SqlLimits,
     ) -> Result<Definition, Failure> {
-        let format = match &live.query {
-            Some(live_query::Query::Call(request)) => ResultFormat::of(request)?,
-            _ => ResultFormat::Typed,
-        };
+        let mut format = ResultFormat::Typed;
         let kind = match &live.query {
             Some(live_query::Query::Sql(request)) => validate_sql(request, shards, limits)?,
-            Some(live_query::Query::Call(request)) => validate_call(request, format, shards)?,
+            Some(live_query::Query::Call(request)) => {
+                format = ResultFormat::of(request)?;
+                validate_call(request, format, shards)?
+            }
             None => {
                 return Err(Failure::invalid_field(
                     "query",

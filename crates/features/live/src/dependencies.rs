@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use cirrus_gateway::Meter;
 use cirrus_history::metered;
+use cirrus_kv::tables::DatabaseId;
 use cirrus_kv::transactions::Footprint;
 use cirrus_limiter::{Permit, Tenant};
 use cirrus_proto::internal::v1::{KeyRange, ReadSet};
@@ -13,7 +14,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Change, FollowRequest, FollowResponse, SqlDatabase};
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql_evaluator::database_id;
+use cirrus_sql_evaluator::{database_id, database_message};
 use futures::stream::{self, AbortHandle, BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 
@@ -32,11 +33,7 @@ const SKIPPED_MAX: usize = 1000;
 enum Source {
     User(Bytes),
     Prefix(Bytes),
-    Database {
-        dbfile: u32,
-        user: Bytes,
-        dbname: String,
-    },
+    Database(DatabaseId),
 }
 
 impl Source {
@@ -54,30 +51,22 @@ impl Source {
     }
 
     fn request(&self) -> FollowRequest {
-        match self.clone() {
+        match self {
             // The name is too long for a filter, so follow all changes. `concerns` ignores those
             // that do not affect the query.
             Source::User(name) | Source::Prefix(name) if name.len() > NAME_BYTES_MAX => {
                 FollowRequest::default()
             }
             Source::User(user) => FollowRequest {
-                user,
+                user: user.clone(),
                 ..FollowRequest::default()
             },
             Source::Prefix(prefix) => FollowRequest {
-                prefix,
+                prefix: prefix.clone(),
                 ..FollowRequest::default()
             },
-            Source::Database {
-                dbfile,
-                user,
-                dbname,
-            } => FollowRequest {
-                database: Some(SqlDatabase {
-                    dbfile,
-                    user,
-                    dbname,
-                }),
+            Source::Database(id) => FollowRequest {
+                database: Some(database_message(id)),
                 ..FollowRequest::default()
             },
         }
@@ -96,11 +85,7 @@ fn sources_of(reads: &ReadSet) -> BTreeSet<Source> {
     for database in &reads.databases {
         // A user's feed also reports the changes of that user's databases.
         if !sources.contains(&Source::User(database.user.clone())) {
-            sources.insert(Source::Database {
-                dbfile: database.dbfile,
-                user: database.user.clone(),
-                dbname: database.dbname.clone(),
-            });
+            sources.insert(Source::Database(database_id(database)));
         }
     }
     sources
@@ -317,11 +302,7 @@ mod tests {
             Source::User("bob".into()),
             Source::User("eve".into()),
             Source::Prefix("order".into()),
-            Source::Database {
-                dbfile: 0,
-                user: "dan".into(),
-                dbname: "notes".to_owned(),
-            },
+            Source::Database(DatabaseId::new(0, "dan", "notes")),
         ];
         assert!(sources_of(&reads()) == expected.into());
     }

@@ -261,11 +261,7 @@ impl Runner {
             shared.definition.payer(),
         );
         let dependencies = Dependencies::new(shared.definition.expected_reads());
-        let catalog = CatalogWatch::new(
-            &services,
-            shared.definition.call(),
-            dependencies.databases(),
-        );
+        let catalog = CatalogWatch::new(&services, &shared, dependencies.databases());
         Runner {
             services,
             shared,
@@ -382,13 +378,7 @@ impl Runner {
                 () = self.shared.joined.notified() => true,
                 has_changed = self.dependencies.next() => has_changed,
             };
-            if has_changed
-                || self.catalog.has_changed(
-                    &self.services,
-                    self.shared.definition.call(),
-                    self.dependencies.databases(),
-                )
-            {
+            if has_changed || self.catalog.has_changed(self.dependencies.databases()) {
                 return;
             }
         }
@@ -522,11 +512,7 @@ impl Runner {
             .dependencies
             .replace(reads, self.services.cluster.sql_limits());
         if self.dependencies.databases() != before {
-            self.catalog.reset(
-                &self.services,
-                self.shared.definition.call(),
-                self.dependencies.databases(),
-            );
+            self.catalog.reset(self.dependencies.databases());
         }
         is_settled
     }
