@@ -6,7 +6,6 @@ use cirrus_proto::v1::{
 
 use super::Admin;
 use crate::ClientError;
-use crate::transport::attempt::{AttemptLimits, attempt};
 
 impl Admin<'_> {
     /// Returns the cluster's status as some node sees it.
@@ -25,13 +24,7 @@ impl Admin<'_> {
         address: &str,
         scope: StatusScope,
     ) -> Result<StatusResponse, ClientError> {
-        let node = self.raw.router().node(address);
-        let request = StatusRequest::from(scope);
-        let limit = self.raw.timeout();
-        match attempt(&node, &request, AttemptLimits::fixed(limit)).await {
-            Ok(answer) => Ok(answer.message),
-            Err(cause) => Err(cause.into_error(address, false)),
-        }
+        self.send_once(address, StatusRequest::from(scope)).await
     }
 
     /// Makes the node at `address` restart with its installed program, unless the answer lists

@@ -1,10 +1,9 @@
 //! Schemas, and whole databases: listing, exporting and importing them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use cirrus_proto::Reason;
-use cirrus_proto::Rpc as _;
 use cirrus_proto::feature_level::SAFE_DEFAULTS;
 use cirrus_proto::v1::{
     SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExportRequest, SqlGetSchemaRequest,
@@ -14,16 +13,16 @@ use cirrus_proto::v1::{
     SqlQueryAllResponse, SqlSchema, SqlSchemaStatusRequest, SqlSchemaStatusResponse,
     SqlWithdrawSchemaRequest, SqlWithdrawSchemaResponse,
 };
+use cirrus_proto::{Reason, Rpc as _};
 use futures::stream::{BoxStream, StreamExt as _};
 use http::uri::PathAndQuery;
-use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
 use super::Admin;
 use crate::ClientError;
 use crate::raw::streams::next_in_time;
-use crate::transport::attempt::{grpc, next_message, open_stream};
+use crate::transport::attempt::{grpc, open_stream, within};
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::{Route, user};
@@ -135,7 +134,11 @@ impl Admin<'_> {
         let opened = open_stream(&node, self.raw.timeout(), Request::new(request)).await;
         let mut messages = opened.map_err(broken)?;
 
-        while let Some(message) = next_message(&mut messages).await.map_err(broken)? {
+        while let Some(message) = messages
+            .message()
+            .await
+            .map_err(|status| broken(status.into()))?
+        {
             progress(&message);
             if message.done {
                 return Ok(message);
@@ -174,18 +177,9 @@ impl Admin<'_> {
     pub async fn export_database(self, request: SqlExportRequest) -> Result<Bytes, ClientError> {
         let mut retry = self.raw.retry_for_read();
         let route = user(request.database.as_ref());
-        let mut node = self.raw.router().choose(route, None);
-        loop {
-            let limit = retry.deadline.saturating_duration_since(Instant::now());
-            let exported = match timeout_at(retry.deadline, export(&node, &request, limit)).await {
-                Ok(exported) => exported,
-                Err(_) => Err(AttemptError::TimedOut(limit)),
-            };
-            match exported {
-                Ok(file) => return Ok(file),
-                Err(cause) => node = self.raw.recover(&mut retry, route, &node, cause).await?,
-            }
-        }
+        let attempt = |node, limit| within(limit, export(node, &request, limit));
+        let (_node, file) = self.raw.on_some_node(&mut retry, route, attempt).await?;
+        Ok(file)
     }
 
     /// Stores a SQLite file as a new database. Makes only one attempt; if its outcome is unknown,
@@ -226,13 +220,8 @@ impl Admin<'_> {
         migration: Option<u64>,
     ) -> Result<SqlImportResponse, ClientError> {
         let limit = self.raw.timeout();
-        let deadline = Instant::now() + limit;
         let node = self.raw.router().choose(user(Some(&database)), None);
-        let imported =
-            match timeout_at(deadline, import(&node, database, file, migration, limit)).await {
-                Ok(imported) => imported,
-                Err(_) => Err(AttemptError::TimedOut(limit)),
-            };
+        let imported = within(limit, import(&node, database, file, migration, limit)).await;
         imported.map_err(|cause| {
             let unknown = cause.outcome_unknown();
             cause.into_error(node.address(), unknown)
@@ -242,15 +231,15 @@ impl Admin<'_> {
 
 /// Makes one attempt to read a database's file from a node.
 async fn export(
-    node: &Arc<Node>,
+    node: Arc<Node>,
     request: &SqlExportRequest,
-    limit: std::time::Duration,
+    limit: Duration,
 ) -> Result<Bytes, AttemptError> {
     let mut message = Request::new(request.clone());
     message.set_timeout(limit);
-    let mut chunks = open_stream(node, limit, message).await?;
+    let mut chunks = open_stream(&node, limit, message).await?;
     let mut file = BytesMut::new();
-    while let Some(next) = next_message(&mut chunks).await? {
+    while let Some(next) = chunks.message().await? {
         file.extend_from_slice(&next.chunk);
     }
     Ok(file.freeze())
@@ -262,12 +251,9 @@ async fn import(
     database: SqlDatabase,
     file: Bytes,
     migration: Option<u64>,
-    limit: std::time::Duration,
+    limit: Duration,
 ) -> Result<SqlImportResponse, AttemptError> {
-    let connection = node
-        .connection(limit)
-        .await
-        .map_err(AttemptError::NotSent)?;
+    let connection = node.connection(limit).await?;
 
     let messages = import_messages(database, &file, migration);
     let mut request = Request::new(futures::stream::iter(messages));
@@ -276,8 +262,7 @@ async fn import(
     let method = PathAndQuery::from_static(SqlImportRequest::PATH);
     let answer = grpc(connection)
         .client_streaming(request, method, ProstCodec::default())
-        .await
-        .map_err(|status| AttemptError::from_status(&status))?;
+        .await?;
     Ok(answer.into_inner())
 }
 

@@ -4,6 +4,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use cirrus_proto::Rpc as _;
 use cirrus_proto::v1::follow_logs_response::Event;
@@ -13,7 +14,7 @@ use cirrus_proto::v1::{
 use futures::Stream;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use http::uri::PathAndQuery;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
 
@@ -52,10 +53,9 @@ impl Logs {
             client,
             request,
             open: None,
-            ended: false,
         };
         Logs {
-            events: stream::unfold(progress, Progress::next).boxed(),
+            events: stream::try_unfold(progress, Progress::next).boxed(),
         }
     }
 }
@@ -72,89 +72,65 @@ struct Progress {
     client: RawClient,
     request: FollowLogsRequest,
     open: Option<(Arc<Node>, Streaming<FollowLogsResponse>)>,
-    ended: bool,
 }
 
 impl Progress {
     /// Waits for the next event, and opens a stream first if none is open. Returns `None` at the
-    /// end, and after an error has been returned.
-    async fn next(mut self) -> Option<(Result<LogEvent, ClientError>, Progress)> {
+    /// end.
+    async fn next(mut self) -> Result<Option<(LogEvent, Progress)>, ClientError> {
         loop {
-            if self.ended {
-                return None;
-            }
             let Some((node, events)) = &mut self.open else {
-                if let Err(error) = self.open().await {
-                    self.ended = true;
-                    return Some((Err(error), self));
-                }
+                self.open().await?;
                 continue;
             };
 
             let cause = match events.message().await {
                 Ok(Some(FollowLogsResponse { event: Some(event) })) => {
-                    return Some((Ok(event.into()), self));
+                    return Ok(Some((event.into(), self)));
                 }
                 // An event of a kind that this version does not know.
                 Ok(Some(FollowLogsResponse { event: None })) => continue,
-                Ok(None) if !self.request.follow => return None,
+                Ok(None) if !self.request.follow => return Ok(None),
                 Ok(None) => AttemptError::Lost("the node ended the stream".to_owned()),
-                Err(status) => AttemptError::from_status(&status),
+                Err(status) => AttemptError::from(status),
             };
 
-            let address = node.address().to_owned();
             let can_continue = self.request.follow && decide(&cause, true) != Decision::GiveUp;
-            let error = cause.into_error(&address, false);
+            let error = cause.into_error(node.address(), false);
             if !can_continue {
-                self.ended = true;
-                return Some((Err(error), self));
+                return Err(error);
             }
 
             // The next stream must not repeat the lines that the nodes keep in memory.
             self.open = None;
             self.request.last = Some(0);
-            return Some((Ok(LogEvent::Interrupted(error.to_string())), self));
+            return Ok(Some((LogEvent::Interrupted(error.to_string()), self)));
         }
     }
 
     /// Finds a node that can serve the stream, and opens it.
     async fn open(&mut self) -> Result<(), ClientError> {
         let mut retry = self.client.retry_for_read();
-        let mut node = self.client.router().choose(Route::Any, None);
-        loop {
-            match open(&node, &self.request, retry.deadline).await {
-                Ok(events) => {
-                    self.open = Some((node, events));
-                    return Ok(());
-                }
-                Err(cause) => {
-                    node = self
-                        .client
-                        .recover(&mut retry, Route::Any, &node, cause)
-                        .await?
-                }
-            }
-        }
+        let attempt = |node, limit| open(node, self.request.clone(), limit);
+        let opened = self
+            .client
+            .on_some_node(&mut retry, Route::Any, attempt)
+            .await?;
+        self.open = Some(opened);
+        Ok(())
     }
 }
 
 async fn open(
-    node: &Node,
-    request: &FollowLogsRequest,
-    deadline: Instant,
+    node: Arc<Node>,
+    request: FollowLogsRequest,
+    limit: Duration,
 ) -> Result<Streaming<FollowLogsResponse>, AttemptError> {
-    let limit = deadline.saturating_duration_since(Instant::now());
-    let connection = node
-        .connection(limit)
-        .await
-        .map_err(AttemptError::NotSent)?;
-    let mut grpc = grpc(connection);
+    let mut grpc = grpc(node.connection(limit).await?);
     let method = PathAndQuery::from_static(FollowLogsRequest::PATH);
-    let opening =
-        grpc.server_streaming(Request::new(request.clone()), method, ProstCodec::default());
+    let opening = grpc.server_streaming(Request::new(request), method, ProstCodec::default());
     match timeout(limit, opening).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(AttemptError::from_status(&status)),
+        Ok(answer) => Ok(answer?.into_inner()),
         Err(_) => Err(AttemptError::TimedOut(limit)),
     }
 }

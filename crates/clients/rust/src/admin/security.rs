@@ -8,7 +8,7 @@ use tonic::Request;
 use super::Admin;
 use crate::ClientError;
 use crate::raw::streams::next_in_time;
-use crate::transport::attempt::open_stream;
+use crate::transport::attempt::{open_stream, within};
 use crate::transport::policy::AttemptError;
 
 /// A node that follows its audit log shows every second that it is alive.
@@ -133,10 +133,7 @@ impl Admin<'_> {
 
         let limit = self.raw.timeout();
         let opening = open_stream(&node, limit, Request::new(request));
-        let mut messages = match tokio::time::timeout(limit, opening).await {
-            Ok(opened) => opened.map_err(broken)?,
-            Err(_) => return Err(broken(AttemptError::TimedOut(limit))),
-        };
+        let mut messages = within(limit, opening).await.map_err(broken)?;
 
         loop {
             let message = next_in_time(&mut messages, AUDIT_SILENCE_MAX).await;

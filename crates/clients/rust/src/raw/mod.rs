@@ -15,28 +15,27 @@ pub(crate) mod streams;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use changes::Changes;
 use cirrus_platform::retry::RetryBudget;
+pub use cirrus_proto::Rpc;
 use cirrus_proto::v1::{GetResponse, ScanRequest};
 use cirrus_proto::{Reason, ShardMap};
 use http::HeaderValue;
+pub use live::{LiveResult, LiveResults};
+pub use pipeline::{PipelineReceiver, PipelineSender};
+pub use scan::Pairs;
+pub use sql_parts::SqlParts;
 use tokio::time::Instant;
 
 use crate::transport::attempt::{AttemptLimits, DEADLINE_MARGIN_MAX, attempt, deadline_header};
 use crate::transport::node::Node;
 use crate::transport::policy::{AttemptError, Backoff, Decision, decide};
 use crate::transport::request::Route;
+pub use crate::transport::request::UnaryRequest;
 use crate::transport::request_ids::{RequestIds, Ticket};
 use crate::transport::router::Router;
 use crate::transport::throttle::{Destination, Method, Permit, Throttle};
 use crate::{Authorization, ClientConfig, ClientError};
-
-pub use crate::transport::request::UnaryRequest;
-pub use changes::Changes;
-pub use cirrus_proto::Rpc;
-pub use live::{LiveResult, LiveResults};
-pub use pipeline::{PipelineReceiver, PipelineSender};
-pub use scan::Pairs;
-pub use sql_parts::SqlParts;
 
 /// Do not begin an attempt if less time is left. It would probably time out, and hide the reason
 /// for which the previous one failed.
@@ -409,7 +408,7 @@ pub(crate) struct Retry {
     /// Whether the request can safely be sent twice. True for reads, and for writes that are
     /// idempotent or have a request id.
     resendable: bool,
-    pub(crate) deadline: Instant,
+    deadline: Instant,
     /// How long the next attempt waits for a node that is not ready.
     patience: Duration,
     backoff: Backoff,

@@ -6,6 +6,7 @@
 //! keys ([`RawClient::leader_address`]). Other nodes forward the requests.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
 use futures::Stream;
 use http::uri::PathAndQuery;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 use tonic_prost::ProstCodec;
@@ -34,14 +35,8 @@ impl RawClient {
     pub async fn pipeline(&self) -> Result<(PipelineSender, PipelineReceiver), ClientError> {
         // Opening a stream sends no request, so it is safe to try again.
         let mut retry = self.retry_for_read();
-        let mut node = self.router().choose(Route::Any, None);
-        loop {
-            let limit = retry.deadline.saturating_duration_since(Instant::now());
-            match open(&node, limit).await {
-                Ok(halves) => return Ok(halves),
-                Err(cause) => node = self.recover(&mut retry, Route::Any, &node, cause).await?,
-            }
-        }
+        let (_node, halves) = self.on_some_node(&mut retry, Route::Any, open).await?;
+        Ok(halves)
     }
 
     /// Opens a stream to the node at this gRPC address.
@@ -50,20 +45,17 @@ impl RawClient {
         address: &str,
     ) -> Result<(PipelineSender, PipelineReceiver), ClientError> {
         let node = self.router().node(address);
-        open(&node, self.timeout())
+        open(node, self.timeout())
             .await
             .map_err(|cause| cause.into_error(address, false))
     }
 }
 
 async fn open(
-    node: &Node,
+    node: Arc<Node>,
     limit: Duration,
 ) -> Result<(PipelineSender, PipelineReceiver), AttemptError> {
-    let connection = node
-        .connection(limit)
-        .await
-        .map_err(AttemptError::NotSent)?;
+    let connection = node.connection(limit).await?;
 
     let (requests, queued) = mpsc::channel(QUEUED_REQUESTS);
     let mut grpc = grpc(connection);
@@ -73,17 +65,15 @@ async fn open(
         ProstCodec::default(),
     );
 
-    match timeout(limit, opening).await {
-        Ok(Ok(answer)) => {
-            let receiver = PipelineReceiver {
-                responses: answer.into_inner(),
-                address: node.address().to_owned(),
-            };
-            Ok((PipelineSender { requests }, receiver))
-        }
-        Ok(Err(status)) => Err(AttemptError::from_status(&status)),
-        Err(_) => Err(AttemptError::TimedOut(limit)),
-    }
+    let Ok(answer) = timeout(limit, opening).await else {
+        return Err(AttemptError::TimedOut(limit));
+    };
+
+    let receiver = PipelineReceiver {
+        responses: answer?.into_inner(),
+        address: node.address().to_owned(),
+    };
+    Ok((PipelineSender { requests }, receiver))
 }
 
 /// The sending half of a stream. Dropping all its clones ends the stream, after all answers have
@@ -121,11 +111,11 @@ impl PipelineReceiver {
         self.responses
             .message()
             .await
-            .map_err(|status| self.error(&status))
+            .map_err(|status| self.error(status))
     }
 
-    fn error(&self, status: &tonic::Status) -> ClientError {
-        let cause = AttemptError::from_status(status);
+    fn error(&self, status: tonic::Status) -> ClientError {
+        let cause = AttemptError::from(status);
         let outcome_unknown = cause.outcome_unknown();
         cause.into_error(&self.address, outcome_unknown)
     }
@@ -137,7 +127,7 @@ impl Stream for PipelineReceiver {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match ready!(Pin::new(&mut self.responses).poll_next(context)) {
             Some(Ok(answer)) => Poll::Ready(Some(Ok(answer))),
-            Some(Err(status)) => Poll::Ready(Some(Err(self.error(&status)))),
+            Some(Err(status)) => Poll::Ready(Some(Err(self.error(status)))),
             None => Poll::Ready(None),
         }
     }

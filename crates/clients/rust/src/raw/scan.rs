@@ -4,19 +4,18 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{KeyValuePair, ScanRequest, ScanResponse};
 use futures::Stream;
 use futures::stream::{self, BoxStream, StreamExt as _};
-use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Streaming};
 
 use crate::ClientError;
 use crate::range::continue_after;
 use crate::raw::RawClient;
-use crate::raw::Retry;
-use crate::transport::attempt::{next_message, open_stream};
+use crate::transport::attempt::{open_stream, within};
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::Route;
@@ -63,7 +62,7 @@ impl Pairs {
     pub(super) fn new(client: RawClient, request: ScanRequest) -> Self {
         let progress = Progress::new(client, request);
         Pairs {
-            pages: stream::unfold(progress, next_page).boxed(),
+            pages: stream::try_unfold(progress, next_page).boxed(),
             page: Vec::new().into_iter(),
         }
     }
@@ -99,37 +98,29 @@ impl Stream for Pairs {
 struct Progress {
     client: RawClient,
     request: ScanRequest,
-    /// Whether the caller has set a limit. In a request, the limit 0 means none.
-    limited: bool,
     open: Option<(Arc<Node>, Streaming<ScanResponse>)>,
+    /// Whether the request's limit has been reached.
     ended: bool,
 }
 
-/// One step of the stream of pages: returns the next page or an error, with the state for the next
-/// step. `None` ends the stream.
+/// One step of the stream of pages: returns the next page, with the state for the next step. `None`
+/// ends the stream.
 async fn next_page(
     mut progress: Progress,
-) -> Option<(Result<Vec<KeyValuePair>, ClientError>, Progress)> {
+) -> Result<Option<(Vec<KeyValuePair>, Progress)>, ClientError> {
     if progress.ended {
-        return None;
+        return Ok(None);
     }
-    match progress.read_page().await {
-        Ok(Some(page)) => {
-            progress.advance(&page.pairs);
-            Some((Ok(page.pairs), progress))
-        }
-        Ok(None) => None,
-        Err(error) => {
-            progress.ended = true;
-            Some((Err(error), progress))
-        }
-    }
+    let Some(page) = progress.read_page().await? else {
+        return Ok(None);
+    };
+    progress.advance(&page.pairs);
+    Ok(Some((page.pairs, progress)))
 }
 
 impl Progress {
     fn new(client: RawClient, request: ScanRequest) -> Progress {
         Progress {
-            limited: request.limit > 0,
             client,
             request,
             open: None,
@@ -145,7 +136,8 @@ impl Progress {
             None => self.client.router().choose(Route::Any, None),
         };
         loop {
-            match self.try_page(&node, &retry).await {
+            let limit = retry.time_left();
+            match within(limit, self.try_page(&node, limit)).await {
                 Ok(page) => return Ok(page),
                 Err(cause) => {
                     self.open = None;
@@ -162,23 +154,15 @@ impl Progress {
     async fn try_page(
         &mut self,
         node: &Arc<Node>,
-        retry: &Retry,
+        limit: Duration,
     ) -> Result<Option<ScanResponse>, AttemptError> {
-        let started = Instant::now();
-        let limit = retry.deadline.saturating_duration_since(started);
-        let next = async {
-            if self.open.is_none() {
-                let pages = open_stream(node, limit, Request::new(self.request.clone())).await?;
-                self.open = Some((Arc::clone(node), pages));
-            }
-            match &mut self.open {
-                Some((_, pages)) => next_message(pages).await,
-                None => Ok(None),
-            }
-        };
-        match timeout_at(retry.deadline, next).await {
-            Ok(page) => page,
-            Err(_) => Err(AttemptError::TimedOut(limit)),
+        if self.open.is_none() {
+            let pages = open_stream(node, limit, Request::new(self.request.clone())).await?;
+            self.open = Some((Arc::clone(node), pages));
+        }
+        match &mut self.open {
+            Some((_, pages)) => Ok(pages.message().await?),
+            None => Ok(None),
         }
     }
 
@@ -186,7 +170,8 @@ impl Progress {
     fn advance(&mut self, page: &[KeyValuePair]) {
         let Some(last) = page.last() else { return };
         continue_after(&mut self.request, &last.key);
-        if self.limited {
+        // In a request, the limit 0 means none.
+        if self.request.limit > 0 {
             self.request.limit = self.request.limit.saturating_sub(page.len() as u64);
             self.ended = self.request.limit == 0;
         }

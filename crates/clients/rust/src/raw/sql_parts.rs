@@ -8,12 +8,12 @@ use std::time::Duration;
 use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse};
 use futures::Stream;
 use futures::stream::{self, BoxStream, StreamExt as _};
-use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Request, Streaming};
 
 use crate::ClientError;
 use crate::raw::RawClient;
-use crate::transport::attempt::{next_message, open_stream};
+use crate::raw::streams::next_in_time;
+use crate::transport::attempt::{open_stream, within};
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::user;
@@ -37,10 +37,9 @@ impl RawClient {
             request,
             open: None,
             complete: 0,
-            ended: false,
         };
         SqlParts {
-            parts: stream::unfold(progress, Progress::next).boxed(),
+            parts: stream::try_unfold(progress, Progress::next).boxed(),
         }
     }
 }
@@ -61,33 +60,26 @@ struct Progress {
     open: Option<(Arc<Node>, Parts)>,
     /// Number of statements whose results are complete.
     complete: usize,
-    ended: bool,
 }
 
 impl Progress {
-    /// One step of the stream: returns the next part or an error, with the state for the next step.
-    /// `None` ends the stream.
-    async fn next(mut self) -> Option<(Result<SqlQueryStreamResponse, ClientError>, Progress)> {
-        if self.ended {
-            return None;
-        }
-        let part = match self.part().await {
-            Ok(Some(part)) => {
+    /// One step of the stream: returns the next part, with the state for the next step. `None` ends
+    /// the stream.
+    async fn next(mut self) -> Result<Option<(SqlQueryStreamResponse, Progress)>, ClientError> {
+        match self.part().await? {
+            Some(part) => {
                 if part.last {
                     self.complete += 1;
                 }
-                Ok(part)
+                Ok(Some((part, self)))
             }
-            Ok(None) if self.complete == self.request.statements.len() => return None,
-            Ok(None) => Err(ClientError::new(
+            None if self.complete == self.request.statements.len() => Ok(None),
+            None => Err(ClientError::new(
                 Code::DataLoss,
                 "the stream ended before the results did, so the rows are incomplete; run the \
                  query again",
             )),
-            Err(error) => Err(error),
-        };
-        self.ended = part.is_err();
-        Some((part, self))
+        }
     }
 
     /// Reads the next part; `None` if the node has ended the stream. Only the first part is retried
@@ -96,11 +88,7 @@ impl Progress {
         let Some((node, parts)) = &mut self.open else {
             return self.first_part().await;
         };
-        let limit = self.client.timeout();
-        let part = match timeout(limit, next_message(parts)).await {
-            Ok(part) => part,
-            Err(_) => Err(AttemptError::TimedOut(limit)),
-        };
+        let part = next_in_time(parts, self.client.timeout()).await;
         part.map_err(|cause| cause.into_error(node.address(), false))
     }
 
@@ -108,31 +96,20 @@ impl Progress {
     async fn first_part(&mut self) -> Result<Option<SqlQueryStreamResponse>, ClientError> {
         let mut retry = self.client.retry_for_read();
         let route = user(self.request.database.as_ref());
-        let mut node = self.client.router().choose(route, None);
-        loop {
-            let limit = retry.deadline.saturating_duration_since(Instant::now());
-            let opened = match timeout_at(retry.deadline, open(&node, &self.request, limit)).await {
-                Ok(opened) => opened,
-                Err(_) => Err(AttemptError::TimedOut(limit)),
-            };
-            match opened {
-                Ok((parts, first)) => {
-                    self.open = Some((node, parts));
-                    return Ok(first);
-                }
-                Err(cause) => node = self.client.recover(&mut retry, route, &node, cause).await?,
-            }
-        }
+        let attempt = |node, limit| within(limit, open(node, &self.request, limit));
+        let (node, (parts, first)) = self.client.on_some_node(&mut retry, route, attempt).await?;
+        self.open = Some((node, parts));
+        Ok(first)
     }
 }
 
 /// Opens a stream on a node, and returns it with its first part.
 async fn open(
-    node: &Node,
+    node: Arc<Node>,
     request: &SqlQueryStreamRequest,
     limit: Duration,
 ) -> Result<(Parts, Option<SqlQueryStreamResponse>), AttemptError> {
-    let mut parts = open_stream(node, limit, Request::new(request.clone())).await?;
-    let first = next_message(&mut parts).await?;
+    let mut parts = open_stream(&node, limit, Request::new(request.clone())).await?;
+    let first = parts.message().await?;
     Ok((parts, first))
 }

@@ -4,18 +4,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::Rpc;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout;
 use tonic::{Request, Streaming};
 
 use crate::ClientError;
-use crate::raw::RawClient;
-use crate::raw::Retry;
-use crate::transport::attempt::{next_message, open_stream};
+use crate::raw::{RawClient, Retry};
+use crate::transport::attempt::open_stream;
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::Route;
 
 impl RawClient {
+    /// Makes attempts, each with the time that is left, until one succeeds or none may follow.
+    /// Returns the node on which it has succeeded, and its result.
+    pub(crate) async fn on_some_node<T, F: Future<Output = Result<T, AttemptError>>>(
+        &self,
+        retry: &mut Retry,
+        route: Route<'_>,
+        attempt: impl Fn(Arc<Node>, Duration) -> F,
+    ) -> Result<(Arc<Node>, T), ClientError> {
+        let mut node = self.router().choose(route, None);
+        loop {
+            match attempt(Arc::clone(&node), retry.time_left()).await {
+                Ok(result) => return Ok((node, result)),
+                Err(cause) => node = self.recover(retry, route, &node, cause).await?,
+            }
+        }
+    }
+
     /// Finds a node that serves a stream.
     pub(crate) async fn open_anywhere<R: Rpc>(
         &self,
@@ -23,18 +39,13 @@ impl RawClient {
         request: &R,
     ) -> Result<(Arc<Node>, Streaming<R::Response>), ClientError> {
         let limit = self.timeout();
-        let mut node = self.router().choose(Route::Any, None);
-        loop {
+        let attempt = |node: Arc<Node>, time_left: Duration| async move {
             let opening = open_stream(&node, limit, Request::new(request.clone()));
-            let opened = match timeout_at(retry.deadline, opening).await {
-                Ok(opened) => opened,
-                Err(_) => Err(AttemptError::TimedOut(limit)),
-            };
-            match opened {
-                Ok(messages) => return Ok((node, messages)),
-                Err(cause) => node = self.recover(retry, Route::Any, &node, cause).await?,
-            }
-        }
+            timeout(time_left, opening)
+                .await
+                .unwrap_or(Err(AttemptError::TimedOut(limit)))
+        };
+        self.on_some_node(retry, Route::Any, attempt).await
     }
 
     /// Runs a long job on some node, and calls `received` with each message. The client's timeout
@@ -61,7 +72,8 @@ pub(crate) async fn next_in_time<M>(
     messages: &mut Streaming<M>,
     limit: Duration,
 ) -> Result<Option<M>, AttemptError> {
-    timeout(limit, next_message(messages))
-        .await
-        .unwrap_or(Err(AttemptError::TimedOut(limit)))
+    match timeout(limit, messages.message()).await {
+        Ok(message) => Ok(message?),
+        Err(_) => Err(AttemptError::TimedOut(limit)),
+    }
 }

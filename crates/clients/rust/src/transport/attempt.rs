@@ -72,15 +72,11 @@ pub(crate) async fn attempt<R: UnaryRequest>(
     request: &R,
     limits: AttemptLimits,
 ) -> Result<Answer<R::Response>, AttemptError> {
-    let failed = |status| AttemptError::from_status(&status);
     let began = Instant::now();
     let patience = limits.patience.min(limits.total);
-    let connection = node
-        .connection(patience)
-        .await
-        .map_err(AttemptError::NotSent)?;
+    let connection = node.connection(patience).await?;
 
-    let message = framing::encode(request).map_err(failed)?;
+    let message = framing::encode(request)?;
     let mut exchange = pin!(connection.unary(R::PATH, limits.header, message, ANSWER_BYTES_MAX));
     let outcome = match timeout_at(began + patience, exchange.as_mut()).await {
         Ok(outcome) => outcome,
@@ -89,9 +85,9 @@ pub(crate) async fn attempt<R: UnaryRequest>(
         Err(_) => Box::pin(wait_while_ready(node, exchange, began, limits.total)).await?,
     };
 
-    let (mut headers, message) = outcome.map_err(failed)?;
+    let (mut headers, message) = outcome?;
     Ok(Answer {
-        message: framing::decode(message).map_err(failed)?,
+        message: framing::decode(message)?,
         leader: headers.remove(LEADER),
     })
 }
@@ -159,24 +155,22 @@ pub(crate) async fn open_stream<R: Rpc>(
     limit: Duration,
     request: Request<R>,
 ) -> Result<Streaming<R::Response>, AttemptError> {
-    let connection = node
-        .connection(limit)
-        .await
-        .map_err(AttemptError::NotSent)?;
+    let connection = node.connection(limit).await?;
     let method = PathAndQuery::from_static(R::PATH);
     let answer = grpc(connection)
         .server_streaming(request, method, ProstCodec::default())
-        .await
-        .map_err(|status| AttemptError::from_status(&status))?;
+        .await?;
     Ok(answer.into_inner())
 }
 
-/// Waits for the stream's next message. Returns `None` if it has ended.
-pub(crate) async fn next_message<M>(stream: &mut Streaming<M>) -> Result<Option<M>, AttemptError> {
-    stream
-        .message()
+/// Gives an attempt up once `limit` has passed.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    attempt: impl Future<Output = Result<T, AttemptError>>,
+) -> Result<T, AttemptError> {
+    timeout(limit, attempt)
         .await
-        .map_err(|status| AttemptError::from_status(&status))
+        .unwrap_or(Err(AttemptError::TimedOut(limit)))
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use crate::ClientConfig;
 use crate::transport::attempt::ask_if_ready;
 use crate::transport::connection::{ClusterName, Connection};
+use crate::transport::policy::AttemptError;
 
 /// After a failed attempt to connect, requests fail immediately for this long, instead of trying to
 /// connect again.
@@ -122,7 +123,7 @@ impl Node {
 
     /// Returns an open connection, after connecting within `limit` if necessary. An error means
     /// that nothing was sent.
-    pub(crate) async fn connection(&self, limit: Duration) -> Result<Connection, String> {
+    pub(crate) async fn connection(&self, limit: Duration) -> Result<Connection, AttemptError> {
         let slot = match &*self.slots {
             [only] => only,
             slots => &slots[self.next.fetch_add(1, Ordering::Relaxed) % slots.len()],
@@ -130,11 +131,11 @@ impl Node {
         match slot.open() {
             Some(connection) => Ok(connection),
             None => match Box::pin(timeout(limit, self.dial(slot))).await {
-                Ok(dialed) => dialed,
-                Err(_) => Err(format!(
+                Ok(dialed) => dialed.map_err(AttemptError::NotSent),
+                Err(_) => Err(AttemptError::NotSent(format!(
                     "connecting timed out after {} ms",
                     limit.as_millis()
-                )),
+                ))),
             },
         }
     }

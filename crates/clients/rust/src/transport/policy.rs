@@ -85,27 +85,29 @@ pub(crate) fn decide(cause: &AttemptError, resendable: bool) -> Decision {
     }
 }
 
-impl AttemptError {
+impl From<Status> for AttemptError {
     /// Classifies the status that ended an attempt.
-    pub(crate) fn from_status(status: &Status) -> AttemptError {
-        if let Some(failure) = Failure::from_status(status) {
+    fn from(status: Status) -> AttemptError {
+        if let Some(failure) = Failure::from_status(&status) {
             return AttemptError::Failed(failure);
         }
-        if was_never_sent(status) {
-            return AttemptError::NotSent(message_with_causes(status));
+        if was_never_sent(&status) {
+            return AttemptError::NotSent(message_with_causes(&status));
         }
         // If a status stands for a transport error, this error is its source. A status that a
         // server sent has no source.
-        let mut source = std::error::Error::source(status);
+        let mut source = std::error::Error::source(&status);
         while let Some(error) = source {
             if let Some(error) = error.downcast_ref::<h2::Error>() {
                 return AttemptError::Lost(error.to_string());
             }
             source = error.source();
         }
-        AttemptError::Foreign(status.code(), message_with_causes(status))
+        AttemptError::Foreign(status.code(), message_with_causes(&status))
     }
+}
 
+impl AttemptError {
     /// Whether the attempt's time ran out, in the client or in the node.
     pub(crate) fn is_timeout(&self) -> bool {
         match self {
@@ -334,19 +336,16 @@ mod tests {
     #[test]
     fn statuses_are_told_apart_by_their_origin() {
         let own = Status::from(Failure::new(Reason::NotLeader, "go away").with("leader", "a:1"));
-        assert_eq!(AttemptError::from_status(&own).leader(), Some("a:1"));
+        assert_eq!(AttemptError::from(own).leader(), Some("a:1"));
         let broken = Status::from_error(Box::new(h2::Error::from(h2::Reason::INTERNAL_ERROR)));
-        assert!(matches!(
-            AttemptError::from_status(&broken),
-            AttemptError::Lost(_)
-        ));
+        assert!(matches!(AttemptError::from(broken), AttemptError::Lost(_)));
         let refused = Status::from_error(Box::new(h2::Error::from(h2::Reason::REFUSED_STREAM)));
         assert!(matches!(
-            AttemptError::from_status(&refused),
+            AttemptError::from(refused),
             AttemptError::NotSent(_)
         ));
         assert!(matches!(
-            AttemptError::from_status(&Status::unavailable("proxy")),
+            AttemptError::from(Status::unavailable("proxy")),
             AttemptError::Foreign(Code::Unavailable, _)
         ));
     }
