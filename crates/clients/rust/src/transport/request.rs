@@ -118,23 +118,9 @@ unary_requests!([SqlQueryRequest, SqlDescribeRequest] {
 
 // Writes with a request id.
 
-impl UnaryRequest for v1::PutRequest {
-    has_request_id!();
-
-    fn route(&self) -> Route<'_> {
-        Route::Key(&self.key)
-    }
-}
-
-impl UnaryRequest for v1::DeleteRequest {
-    has_request_id!();
-
-    fn route(&self) -> Route<'_> {
-        Route::Key(&self.key)
-    }
-}
-
-unary_requests!([IncrementRequest, ExpireRequest, RedisExecuteRequest, CallRequest] {
+unary_requests!([
+    PutRequest, DeleteRequest, IncrementRequest, ExpireRequest, RedisExecuteRequest, CallRequest,
+] {
     has_request_id!();
 
     fn route(&self) -> Route<'_> {
@@ -181,15 +167,8 @@ impl UnaryRequest for v1::TransactRequest {
     }
 }
 
-impl UnaryRequest for v1::UploadLibraryRequest {
-    has_request_id!();
-
-    fn route(&self) -> Route<'_> {
-        Route::Catalog
-    }
-}
-
 unary_requests!([
+    UploadLibraryRequest,
     DeleteLibraryRequest,
     SetLibraryLimitsRequest, ScheduleProcedureRequest, DeleteScheduleRequest,
     SqlChangeRolloutRequest, SqlWithdrawSchemaRequest, SqlPutSchemaRequest,
@@ -202,15 +181,7 @@ unary_requests!([
     }
 });
 
-impl UnaryRequest for v1::DeployRequest {
-    const IS_SLOW: bool = true;
-
-    fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
-        (!self.dry_run).then_some(&mut self.request_id)
-    }
-}
-
-unary_requests!([PromoteRequest, RollbackRequest] {
+unary_requests!([DeployRequest, PromoteRequest, RollbackRequest] {
     const IS_SLOW: bool = true;
 
     fn request_id(&mut self) -> Option<&mut Option<RequestId>> {

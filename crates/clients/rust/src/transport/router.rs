@@ -50,6 +50,7 @@ pub(crate) struct Router {
     refreshing: AtomicBool,
 }
 
+#[derive(Default)]
 struct Table {
     /// The highest feature level that a node has reported; 0 if none has.
     feature_level: u32,
@@ -136,18 +137,7 @@ impl Router {
             let _ = cluster.set(value);
         }
 
-        let mut table = Table {
-            map: None,
-            refreshed: None,
-            feature_level: 0,
-            hinted: BTreeSet::new(),
-            leaders: Vec::new(),
-            nodes: BTreeMap::new(),
-            order: Vec::new(),
-            slow_addresses: BTreeSet::new(),
-            hides_addresses: false,
-            only_node: None,
-        };
+        let mut table = Table::default();
         for endpoint in &config.endpoints {
             let address = address_of(endpoint);
             if !address.is_empty() {

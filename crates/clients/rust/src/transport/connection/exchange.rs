@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures::future::{self, Either, Ready};
 use h2::client::ResponseFuture;
 use h2::{Reason, SendStream};
 use http::{Request, Response};
@@ -18,47 +19,37 @@ use super::body::AnswerBody;
 impl tower_service::Service<Request<Body>> for Connection {
     type Response = Response<AnswerBody>;
     type Error = h2::Error;
-    type Future = Exchange;
+    type Future = Either<Exchange, Ready<Result<Response<AnswerBody>, h2::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         self.requests.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Exchange {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (parts, body) = request.into_parts();
         let body_ended = body.is_end_stream();
         match self.open_stream(Request::from_parts(parts, ()), body_ended) {
             Ok((answer, stream)) => {
                 let upload = (!body_ended).then(|| Upload::new(body, stream));
-                Exchange::Sent { answer, upload }
+                Either::Left(Exchange { answer, upload })
             }
-            Err(error) => Exchange::Refused(Some(error)),
+            Err(error) => Either::Right(future::err(error)),
         }
     }
 }
 
 /// Sends a request's body while it waits for the answer's headers. Dropping this future resets the
 /// stream, so that the node stops working on the request.
-pub(crate) enum Exchange {
-    Refused(Option<h2::Error>),
-    Sent {
-        answer: ResponseFuture,
-        upload: Option<Upload>,
-    },
+pub(crate) struct Exchange {
+    answer: ResponseFuture,
+    upload: Option<Upload>,
 }
 
 impl Future for Exchange {
     type Output = Result<Response<AnswerBody>, h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let (answer, upload) = match &mut *self {
-            Exchange::Refused(error) => {
-                let error = error.take().expect("invariant: polled to its end once");
-                return Poll::Ready(Err(error));
-            }
-            Exchange::Sent { answer, upload } => (answer, upload),
-        };
-
+        let Exchange { answer, upload } = &mut *self;
         if let Some(running) = upload.as_mut()
             && Pin::new(running).poll(context).is_ready()
         {
