@@ -1,6 +1,7 @@
 //! Makes the Rust client's requests available to Python. Each method checks its arguments, and
 //! returns the request without sending it.
 
+use cirrus_client::raw::UnaryRequest;
 use cirrus_client::v1::live_query::Query;
 use cirrus_client::v1::{
     BatchRequest, CallRequest, DeleteRangeRequest, GetRequest, ListUsersRequest, ScanRequest,
@@ -82,6 +83,17 @@ impl Connection {
     fn client(&self) -> PyResult<Client> {
         self.client.get().cloned()
     }
+
+    /// Returns a request that sends one message of the protocol, and converts its answer.
+    fn request<R: UnaryRequest>(
+        &self,
+        message: R,
+        convert: impl FnOnce(Python<'_>, R::Response) -> PyResult<Py<PyAny>> + Send + 'static,
+    ) -> PyResult<Request> {
+        let client = self.client()?;
+        let work = async move { client.raw().send(message).await };
+        Ok(Request::new(work, convert))
+    }
 }
 
 fn database(user: Raw, dbname: String, dbfile: u32) -> SqlDatabase {
@@ -109,13 +121,11 @@ impl Connection {
 
     /// Returns a `cirrus.Entry`, or None if the key has no value.
     fn get(&self, key: Raw, consistency_name: Option<&str>) -> PyResult<Request> {
-        let client = self.client()?;
         let request = GetRequest {
             key: key.0,
             consistency: consistency(consistency_name)?,
         };
-        let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, entry))
+        self.request(request, entry)
     }
 
     /// Returns a list with what `get` returns for each key.
@@ -146,17 +156,15 @@ impl Connection {
         operations: Vec<Operation>,
         request_id: Option<RequestId>,
     ) -> PyResult<Request> {
-        let client = self.client()?;
         let writes = operations.iter().map(Operation::to_write);
         let request = BatchRequest {
             operations: writes.collect::<PyResult<_>>()?,
             request_id: request_id.map(RequestId::into_message),
         };
-        let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, move |py, answer| {
+        self.request(request, move |py, answer| {
             let answers = answer.results.into_iter().map(answer_of_write);
             result_list(py, &operations, answers)
-        }))
+        })
     }
 
     /// Returns the arguments of `cirrus.TransactionOutcome`.
@@ -167,7 +175,6 @@ impl Connection {
         otherwise: Vec<Operation>,
         request_id: Option<RequestId>,
     ) -> PyResult<Request> {
-        let client = self.client()?;
         let comparisons = when.into_iter().map(Compare::into_message);
         let request = TransactRequest {
             compare: comparisons.collect::<PyResult<_>>()?,
@@ -175,12 +182,11 @@ impl Connection {
             failure: otherwise.iter().map(Operation::to_step).collect(),
             request_id: request_id.map(RequestId::into_message),
         };
-        let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, move |py, answer| {
+        self.request(request, move |py, answer| {
             let operations = if answer.succeeded { then } else { otherwise };
             let answers = answer.results.into_iter().map(|message| message.result);
             (answer.succeeded, result_list(py, &operations, answers)?).into_py_any(py)
-        }))
+        })
     }
 
     fn count(
@@ -204,20 +210,18 @@ impl Connection {
 
     /// Returns a page's users and its cursor.
     fn list_users(&self, cursor: Raw) -> PyResult<Request> {
-        let client = self.client()?;
         let request = ListUsersRequest {
             cursor: cursor.0,
             ..Default::default()
         };
-        let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, |py, page| {
+        self.request(request, |py, page| {
             let users: Vec<_> = page
                 .users
                 .iter()
                 .map(|user| PyBytes::new(py, user))
                 .collect();
             (users, PyBytes::new(py, &page.cursor)).into_py_any(py)
-        }))
+        })
     }
 
     /// Returns the arguments of `cirrus.DeletedUser`.
@@ -281,16 +285,14 @@ impl Connection {
         consistency_name: Option<&str>,
         request_id: Option<RequestId>,
     ) -> PyResult<Request> {
-        let client = self.client()?;
         let request = CallRequest {
             consistency: consistency(consistency_name)?,
             request_id: request_id.map(RequestId::into_message),
             ..call_request(procedure, keys, arguments)?
         };
-        let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, move |py, answer| {
+        self.request(request, move |py, answer| {
             from_lua(py, answer.value.unwrap_or_default(), as_bytes)
-        }))
+        })
     }
 
     /// Returns the changes and their first position, once no change can be missed.
@@ -357,7 +359,6 @@ impl Connection {
         statements: Vec<Statement>,
         request_id: Option<RequestId>,
     ) -> PyResult<Request> {
-        let client = self.client()?;
         let statements = statements
             .into_iter()
             .map(|statement| statement.0)
@@ -367,8 +368,7 @@ impl Connection {
             statements,
             request_id: request_id.map(RequestId::into_message),
         };
-        let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, |py, answer| results(py, answer.results)))
+        self.request(request, |py, answer| results(py, answer.results))
     }
 
     fn sql_connection(&self, user: Raw, dbname: String, dbfile: u32) -> PyResult<SqlConnection> {
@@ -385,14 +385,12 @@ impl Connection {
         statement: Statement,
         consistency_name: Option<&str>,
     ) -> PyResult<Request> {
-        let client = self.client()?;
         let request = SqlQueryRequest {
             database: Some(database(user, dbname, dbfile)),
             statements: vec![statement.0],
             consistency: consistency(consistency_name)?,
         };
-        let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, |py, answer| results(py, answer.results)))
+        self.request(request, |py, answer| results(py, answer.results))
     }
 }
 
