@@ -10,7 +10,7 @@ use cirrus_control_plane::Condition;
 use cirrus_gateway::drain::Drain;
 use cirrus_http::console::{self, Console, ConsoleFiles};
 use cirrus_http::{Ingress, Routers};
-use cirrus_listener::{Connections, PortLifetime, Protocol, serve_each};
+use cirrus_listener::{Connections, Opened, PortLifetime, Protocol, serve_each};
 use cirrus_platform::Machine;
 use cirrus_proto::Failure;
 use cirrus_security_admin::SecurityConfig;
@@ -251,7 +251,9 @@ pub async fn run(
     // The node must not be reported as ready before all its ports serve.
     background.spawn(follow_readiness);
 
-    let after = running.serve(accepted, &mut stop_requests, on_stop).await;
+    let after = running
+        .serve(accepted, Opened::request_info, &mut stop_requests, on_stop)
+        .await;
 
     let prunes = false;
     match tokio::time::timeout(AUDIT_FLUSH_BOUND, audit.flush(prunes)).await {

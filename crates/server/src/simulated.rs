@@ -1,10 +1,8 @@
 //! Runs a node in a simulation. The node has no sockets: the simulator passes each accepted
 //! connection to it.
 
-use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use cirrus_control_plane::{InstalledProgram, ProgramVersion};
 use cirrus_listener::RequestInfo;
@@ -13,10 +11,9 @@ use cirrus_platform::{Machine, Stream};
 use cirrus_proto::{Failure, LINK_FIRST_BYTE, feature_level};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::transport::server::Connected;
 use tonic_health::server::HealthReporter;
 
 use crate::config::ServerConfig;
@@ -35,6 +32,9 @@ pub struct Incoming {
     /// Who has opened the connection.
     pub requester: Requester,
 }
+
+/// An accepted connection. Its buffer holds only the first byte, which tells who has opened it.
+type Connection = BufReader<Box<dyn Stream>>;
 
 /// A node in a simulation.
 pub struct SimulatedNode {
@@ -106,6 +106,7 @@ impl SimulatedNode {
         self.running
             .serve(
                 UnboundedReceiverStream::new(connections),
+                |_| RequestInfo::default(),
                 stop_requests,
                 || {},
             )
@@ -132,26 +133,19 @@ async fn accept(
     memcached: Arc<cirrus_memcached::Service>,
     redis: cirrus_redis::Port,
     mut accepted: mpsc::UnboundedReceiver<Incoming>,
-    clients: mpsc::UnboundedSender<io::Result<Connection>>,
+    clients: mpsc::UnboundedSender<Connection>,
 ) {
-    while let Some(Incoming {
-        mut stream,
-        requester,
-    }) = accepted.recv().await
-    {
+    while let Some(Incoming { stream, requester }) = accepted.recv().await {
         // The channel must end with the port, although this connection may outlive it.
         let clients = clients.downgrade();
         let node = Arc::clone(&node);
         let memcached = memcached.clone();
         let redis = redis.clone();
         tokio::spawn(requesters::scope(vec![requester], async move {
+            let mut connection = BufReader::with_capacity(1, stream);
             // If this fails, the other side has closed the connection.
-            let Ok(first_byte) = stream.read_u8().await else {
+            let Ok(&[first_byte]) = connection.fill_buf().await else {
                 return;
-            };
-            let connection = Connection {
-                first: Some(first_byte),
-                stream,
             };
 
             // A simulated node has one port, so the first byte tells the protocols apart:
@@ -169,54 +163,8 @@ async fn accept(
 
 /// Passes a connection on to the gRPC server. If the port has closed in the meantime, this closes
 /// the connection instead.
-fn pass_on(connection: Connection, clients: &mpsc::WeakUnboundedSender<io::Result<Connection>>) {
+fn pass_on(connection: Connection, clients: &mpsc::WeakUnboundedSender<Connection>) {
     if let Some(clients) = clients.upgrade() {
-        drop(clients.send(Ok(connection)));
-    }
-}
-
-/// An accepted connection, whose first byte was read to find out who opened it.
-struct Connection {
-    first: Option<u8>,
-    stream: Box<dyn Stream>,
-}
-
-impl Connected for Connection {
-    type ConnectInfo = RequestInfo;
-
-    fn connect_info(&self) -> RequestInfo {
-        RequestInfo::default()
-    }
-}
-
-impl AsyncRead for Connection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if let Some(first) = self.first.take() {
-            buffer.put_slice(&[first]);
-            return Poll::Ready(Ok(()));
-        }
-        Pin::new(&mut self.stream).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Connection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        drop(clients.send(connection));
     }
 }

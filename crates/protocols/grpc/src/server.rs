@@ -20,8 +20,6 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tonic::transport::server::Connected;
 
 use super::Dispatcher;
 use super::corked::cork;
@@ -59,30 +57,27 @@ const RESETS_MAX: usize = 2 * RESETS_BEFORE_GOAWAY;
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
 /// Accepts connections until their stream ends, which it must when the node closes its ports. Each
-/// connection goes on until its requests are answered.
-pub async fn serve<C>(
+/// connection goes on until its requests are answered. `info_of` returns what they know about it.
+pub async fn serve<C: cirrus_platform::Stream + 'static>(
     dispatcher: Dispatcher,
     limits: Limits,
-    connections: impl Stream<Item = io::Result<C>>,
+    connections: impl Stream<Item = C>,
+    info_of: fn(&C) -> RequestInfo,
     drain: &Drain,
-) where
-    C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
-{
+) {
     let budgets = Arc::new(StreamBudgets::new(&limits));
     let dispatcher = Arc::new(dispatcher);
 
     let mut connections = pin!(connections);
-    while let Some(accepted) = connections.next().await {
-        match accepted {
-            Ok(connection) => spawn_connection(
-                connection,
-                dispatcher.clone(),
-                budgets.clone(),
-                limits.streams_per_connection,
-                drain,
-            ),
-            Err(error) => tracing::debug!(%error, "cannot accept a connection"),
-        }
+    while let Some(connection) = connections.next().await {
+        spawn_connection(
+            info_of(&connection),
+            connection,
+            dispatcher.clone(),
+            budgets.clone(),
+            limits.streams_per_connection,
+            drain,
+        );
     }
 }
 
@@ -117,16 +112,14 @@ fn is_peer_connection(info: &RequestInfo) -> bool {
 }
 
 /// Starts the task that serves one connection's requests.
-fn spawn_connection<C>(
-    connection: C,
+fn spawn_connection(
+    connection_info: RequestInfo,
+    connection: impl cirrus_platform::Stream + 'static,
     dispatcher: Arc<Dispatcher>,
     budgets: Arc<StreamBudgets>,
     streams_per_connection: u32,
     drain: &Drain,
-) where
-    C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
-{
-    let connection_info = connection.connect_info();
+) {
     let connection = drain.track(connection);
     if connection.is_late() {
         return;

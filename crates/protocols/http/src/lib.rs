@@ -96,7 +96,7 @@ pub async fn serve(
     let public = with_tracking(routers.public);
 
     let mut accepted = pin!(connections.into_stream(PortLifetime::ThroughStop, None, tls));
-    while let Some(Ok(opened)) = accepted.next().await {
+    while let Some(opened) = accepted.next().await {
         let router = if opened.is_public { &public } else { &main };
         let requester = opened.requester.clone();
         let serving = serve_connection(opened, router.clone(), drain.clone());

@@ -197,7 +197,7 @@ impl Connections {
         lifetime: PortLifetime,
         links: Option<mpsc::Sender<Opened>>,
         tls: Option<Arc<Tls>>,
-    ) -> impl futures::Stream<Item = Result<Opened, io::Error>> {
+    ) -> impl futures::Stream<Item = Opened> {
         let (clients, accepted) = mpsc::channel(ACCEPTED_MAX);
         let accepting = async move {
             let mut open = JoinSet::new();
@@ -283,7 +283,7 @@ fn has_ended(stream: &TcpStream) -> bool {
 /// Passes a link on to `links`, if the port accepts links, and any other connection to `clients`.
 async fn hand_over(
     opened: Opened,
-    clients: mpsc::Sender<io::Result<Opened>>,
+    clients: mpsc::Sender<Opened>,
     links: Option<mpsc::Sender<Opened>>,
 ) {
     // Sending fails only if the node has stopped.
@@ -293,7 +293,7 @@ async fn hand_over(
         opened.state.becomes_link();
         let _ = links.send(opened).await;
     } else {
-        let _ = clients.send(Ok(opened)).await;
+        let _ = clients.send(opened).await;
     }
 }
 
@@ -378,14 +378,14 @@ impl Drop for Connection {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-    use super::*;
-    use crate::Timeouts;
     use cirrus_gateway::Answers;
     use cirrus_gateway::drain::{Drain, Phase};
     use cirrus_limiter::Tenant;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpSocket;
+
+    use super::*;
+    use crate::Timeouts;
 
     /// These times are so long that the tests close no connection by mistake, even on a slow
     /// machine.

@@ -23,7 +23,7 @@ pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
     let lifetime = PortLifetime::UntilStop(drain.open_port());
     let mut accepted = pin!(connections.into_stream(lifetime, None, tls));
     let mut open = JoinSet::new();
-    while let Some(Ok(opened)) = accepted.next().await {
+    while let Some(opened) = accepted.next().await {
         // The set keeps finished tasks until they are joined.
         while open.try_join_next().is_some() {}
         let state = opened.state.clone();

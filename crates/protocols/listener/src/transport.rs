@@ -10,7 +10,6 @@ use cirrus_platform::Stream;
 use cirrus_platform::requesters::Requester;
 use cirrus_tls::{Listener, Tls, WebCertificate};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tonic::transport::server::Connected;
 
 use super::accept::Connection;
 use super::state::{ConnectionState, RequestInfo};
@@ -99,6 +98,14 @@ impl Opened {
         })
     }
 
+    /// Returns what attaches the connection's state to each of its gRPC requests.
+    pub fn request_info(&self) -> RequestInfo {
+        RequestInfo {
+            connection: Some(Arc::clone(&self.state)),
+            number: 0,
+        }
+    }
+
     /// Runs `write` on the stream, and counts the bytes. A plain connection counts them itself.
     fn write(
         &mut self,
@@ -116,18 +123,6 @@ impl Opened {
             Transport::Plain(connection) => connection,
             Transport::Tls { stream, .. } => &mut **stream,
         })
-    }
-}
-
-/// Attaches the connection's state to each of its requests.
-impl Connected for Opened {
-    type ConnectInfo = RequestInfo;
-
-    fn connect_info(&self) -> RequestInfo {
-        RequestInfo {
-            connection: Some(Arc::clone(&self.state)),
-            ..RequestInfo::default()
-        }
     }
 }
 

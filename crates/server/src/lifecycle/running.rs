@@ -1,7 +1,6 @@
 //! Puts the gateway and the gRPC services on a started node, and serves until it has stopped. Real
 //! and simulated nodes share this.
 
-use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +14,6 @@ use cirrus_security_admin::SecurityConfig;
 use futures::future::maybe_done;
 use futures::stream::FusedStream;
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tonic::transport::server::Connected;
 use tonic_health::server::HealthReporter;
 
 use super::stop::{AfterStop, Stop};
@@ -69,19 +66,18 @@ impl Running {
     /// Serves connections until it is the node's [turn](turn::wait) to stop, and then stops it. A
     /// second one of the `stop_requests`, or their end, skips the wait for the stop lease and the
     /// pause for load balancers.
-    pub(crate) async fn serve<C>(
+    pub(crate) async fn serve<C: cirrus_platform::Stream + 'static>(
         self,
-        connections: impl Stream<Item = io::Result<C>>,
+        connections: impl Stream<Item = C>,
+        info_of: fn(&C) -> RequestInfo,
         mut stop_requests: impl FusedStream<Item = ()> + Unpin,
         on_stop: impl FnOnce(),
-    ) -> AfterStop
-    where
-        C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
-    {
+    ) -> AfterStop {
         let accepting = cirrus_grpc::serve(
             self.dispatcher,
             self.gateway.limits(),
             connections,
+            info_of,
             &self.stop.drain,
         );
         let stopping = async {

@@ -13,7 +13,7 @@ use cirrus_evaluator::{Attachments, Evaluators};
 use cirrus_gateway::Gateway;
 use cirrus_gateway::drain::Drain;
 use cirrus_gateway::slow_log::Describer;
-use cirrus_listener::{Connections, PortLifetime, Protocol};
+use cirrus_listener::{Connections, Opened, PortLifetime, Protocol};
 use cirrus_platform::Machine;
 use cirrus_proto::internal::v1::{execute_request, execute_response};
 use cirrus_proto::v1::ListTimersRequest;
@@ -123,7 +123,12 @@ async fn serve(server_config: ServerConfig, listener: TcpListener) -> Arc<Cluste
 
     let replication = node.replication().clone();
     tokio::spawn(peers::serve_links(replication, gateway, accepted_links));
-    tokio::spawn(running.serve(accepted, stream::pending().fuse(), || {}));
+    tokio::spawn(running.serve(
+        accepted,
+        Opened::request_info,
+        stream::pending().fuse(),
+        || {},
+    ));
     node
 }
 
