@@ -25,7 +25,7 @@ use super::Dispatcher;
 use super::corked::cork;
 use super::inline_streams::{InlineStreams, StreamExecutor, has_several_workers};
 use super::stream_memory::{Reservation, StreamBudgets, StreamMemory};
-use super::tracked_body::TrackedBody;
+use super::tracked_body::track;
 
 /// Flow-control windows: the number of bytes that a peer may send before this node has read them,
 /// first for one request, and then for one connection.
@@ -145,7 +145,7 @@ fn spawn_connection(
         dispatcher.answer(info, request).map(|answer| {
             let tracked = answer.map(|body| {
                 let counted = CountedBody::new(body, origin);
-                TrackedBody::new(counted, drain, stream)
+                track(counted, drain, stream)
             });
             Ok::<_, Infallible>(tracked)
         })

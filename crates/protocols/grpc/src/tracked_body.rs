@@ -5,22 +5,14 @@
 //! never ends, and an idle client may not react to GOAWAY. So each piece of data carries a
 //! [`Hold`]. Headers and trailers need none, since flow control does not apply to them.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use cirrus_gateway::drain::{Drain, Hold};
-use http_body::{Body, Frame, SizeHint};
+use http_body::Body;
+use http_body_util::BodyExt as _;
 
 use super::stream_memory::OpenStream;
-
-/// The body of an answer, whose data delays a stop while it waits for the client.
-pub(super) struct TrackedBody<B> {
-    body: B,
-    drain: Drain,
-    stream: Arc<OpenStream>,
-}
 
 /// A piece of an answer. The connection drops it once it is sent, or the client has left.
 pub(super) struct TrackedBytes {
@@ -30,42 +22,20 @@ pub(super) struct TrackedBytes {
     _stream: Arc<OpenStream>,
 }
 
-impl<B> TrackedBody<B> {
-    pub(super) fn new(body: B, drain: Drain, stream: OpenStream) -> Self {
-        TrackedBody {
-            body,
-            drain,
-            stream: Arc::new(stream),
-        }
-    }
-}
-
-impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
-    type Data = TrackedBytes;
-    type Error = B::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<TrackedBytes>, B::Error>>> {
-        let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)) else {
-            return Poll::Ready(None);
-        };
-        let track = |bytes: Bytes| TrackedBytes {
+/// Returns the same body, whose data delays a stop while it waits for the client.
+pub(super) fn track<B: Body<Data = Bytes>>(
+    body: B,
+    drain: Drain,
+    stream: OpenStream,
+) -> impl Body<Data = TrackedBytes, Error = B::Error> {
+    let stream = Arc::new(stream);
+    body.map_frame(move |frame| {
+        frame.map_data(|bytes| TrackedBytes {
             bytes,
-            _until_sent: self.drain.hold(),
-            _stream: self.stream.clone(),
-        };
-        Poll::Ready(Some(frame.map(|frame| frame.map_data(track))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+            _until_sent: drain.hold(),
+            _stream: stream.clone(),
+        })
+    })
 }
 
 impl Buf for TrackedBytes {
@@ -91,6 +61,7 @@ mod tests {
     use std::time::Duration;
 
     use futures::{StreamExt as _, stream};
+    use http_body::Frame;
     use http_body_util::StreamBody;
     use hyper::body::Incoming;
     use hyper::server::conn::http2::Builder;
@@ -115,7 +86,7 @@ mod tests {
             let message = Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"reply")));
             let body = StreamBody::new(stream::iter([message]).chain(stream::pending()));
             let stream = StreamMemory::default().open(&http::HeaderMap::new());
-            let answer = http::Response::new(TrackedBody::new(body, drain.clone(), stream));
+            let answer = http::Response::new(track(body, drain.clone(), stream));
             std::future::ready(Ok::<_, Infallible>(answer))
         });
 

@@ -15,7 +15,7 @@ use cirrus_gateway::{ArrivingBody, Bodies, SMALL_BODY_BYTES};
 use cirrus_limiter::Tenant;
 use cirrus_proto::Failure;
 use cirrus_proto::codec::framing::{PREFIX_BYTES, length};
-use http_body::{Body, Frame, SizeHint};
+use http_body::{Body, Frame};
 use hyper::body::Incoming;
 use tonic::Status;
 
@@ -276,10 +276,6 @@ impl Body for RequestBody {
         self.splitter.ready_parts.is_empty()
             && self.splitter.held_parts.is_empty()
             && self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::default()
     }
 }
 

@@ -40,12 +40,11 @@ mod transactions;
 mod users;
 mod whole_bodies;
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use axum::Router;
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::extract::connect_info::ConnectInfo;
 use axum::http::header::{CONNECTION, CONTENT_TYPE};
@@ -61,7 +60,7 @@ pub use conversion::Converter;
 pub use events::UNBUFFERED;
 use futures::{StreamExt as _, TryFutureExt as _};
 pub use hosts::{HttpHosts, host_of};
-use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -203,12 +202,14 @@ async fn track_request(
 
     let is_static = response.extensions().get::<StaticBody>().is_some();
     let origin = if is_static { None } else { Some(origin) };
-    response.map(|body| {
-        Body::new(Answer {
-            body: CountedBody::new(body, origin),
-            _until_sent: busy,
-        })
-    })
+
+    // The body owns this closure until the answer has been sent, or the client has left. Unlike
+    // `map_frame`, `map_err` keeps the body's length.
+    let stay_busy = move |error: axum::Error| {
+        let _held = &busy;
+        error
+    };
+    response.map(|body| Body::new(CountedBody::new(body, origin).map_err(stay_busy)))
 }
 
 /// Tells a client that this port has no HTTP/2, in a form that it understands.
@@ -231,37 +232,6 @@ fn refuse_http2(headers: &HeaderMap) -> Response {
 /// on waiting answers. Otherwise, unauthenticated clients could use up that limit.
 #[derive(Clone, Copy)]
 struct StaticBody;
-
-/// The body of an answer, with a value that is dropped once the answer has been sent or the client
-/// has left.
-struct Answer<B, T> {
-    body: B,
-    _until_sent: T,
-}
-
-impl<B, T> HttpBody for Answer<B, T>
-where
-    B: HttpBody<Data = Bytes, Error = axum::Error> + Unpin,
-    T: Unpin,
-{
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
 
 /// A connection whose client waits for an answer. Dropping this value frees the request's permit,
 /// and marks the connection as idle.
