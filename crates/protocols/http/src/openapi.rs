@@ -45,7 +45,7 @@ impl Content {
 pub(super) type Parameter = (&'static str, &'static str, &'static str);
 
 /// What the description says about one route.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Operation {
     id: &'static str,
     summary: &'static str,
@@ -60,10 +60,7 @@ impl Operation {
         Operation {
             id,
             summary,
-            parameters: Vec::new(),
-            body: None,
-            answers: Vec::new(),
-            security: None,
+            ..Operation::default()
         }
     }
 

@@ -5,7 +5,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -41,7 +40,7 @@ pub struct Connections {
     public_listener: Option<TcpListener>,
     web_certificate: Option<Arc<WebCertificate>>,
     table: Arc<ConnectionTable>,
-    next_number: AtomicU64,
+    next_number: u64,
     checks: Interval,
 }
 
@@ -87,7 +86,7 @@ impl Connections {
             public_listener: None,
             web_certificate: None,
             table,
-            next_number: AtomicU64::new(0),
+            next_number: 0,
             checks,
         }
     }
@@ -159,7 +158,8 @@ impl Connections {
                 tracing::debug!(%error, %address, "the connection closed before it was served");
                 continue;
             }
-            let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+            let number = self.next_number;
+            self.next_number += 1;
             let Some(state) = self.table.take(number, &stream) else {
                 continue;
             };

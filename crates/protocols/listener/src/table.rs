@@ -20,8 +20,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd as _, RawFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cirrus_gateway::Answers;
@@ -29,6 +29,7 @@ use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::{Failure, Reason};
 use metrics::{Counter, Gauge};
 use nix::sys::socket::{Shutdown, shutdown};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -336,10 +337,6 @@ impl ConnectionTable {
         self.descriptors.load(Ordering::Relaxed) < self.slots() + CLOSING_MAX
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Open>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a slot for the connection with this number. Connections are numbered in the order in
     /// which they were accepted. Returns `None` if all slots are taken, and no connection may be
     /// closed to free one.
@@ -348,7 +345,7 @@ impl ConnectionTable {
         number: u64,
         stream: &TcpStream,
     ) -> Option<Arc<ConnectionState>> {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         self.claim_slots(open.len() + 1);
         if open.len() >= self.slots() {
             let Some(displaced) = self.displaceable(&open) else {
@@ -387,7 +384,7 @@ impl ConnectionTable {
             return Err(self.full());
         }
 
-        let mut open = self.open();
+        let mut open = self.open.lock();
         if open.len() > self.connections_max() && clients_in(&open) >= self.connections_max() {
             let greedy = greedy_tenant(&open, |_| 1).filter(|greedy| *greedy != tenant.id());
             let Some(displaced) = greedy.and_then(|greedy| newest_of(&open, greedy)) else {
@@ -479,7 +476,7 @@ impl ConnectionTable {
 
     /// Frees a connection's slot. Call it before closing the socket.
     pub(crate) fn leave(&self, number: u64) {
-        self.open().remove(&number);
+        self.open.lock().remove(&number);
         self.descriptors.fetch_sub(1, Ordering::Relaxed);
         self.has_left.notify_one();
         self.open_gauge.decrement(1.0);
@@ -489,7 +486,7 @@ impl ConnectionTable {
     pub(crate) fn check(&self) {
         self.answers.report();
         let now = Instant::now();
-        let mut open = self.open();
+        let mut open = self.open.lock();
         let greedy = if self.answers.is_full() {
             greedy_tenant(&open, |state| state.waiting.bytes())
         } else {
