@@ -154,14 +154,9 @@ fn known_keys() -> Vec<String> {
             }
         }
     }
-    // Set the optional keys, so that they are listed, too.
-    let complete = ServerConfig {
-        node_id: Some(1),
-        advertise: Some(String::new()),
-        http_advertise: Some(String::new()),
-        ..ServerConfig::default()
-    };
-    let value = Value::serialize(complete).expect("the configuration is a tree of plain values");
+    // An optional key is serialized as an empty value, and so is listed, too.
+    let value = Value::serialize(ServerConfig::default())
+        .expect("the configuration is a tree of plain values");
     let mut keys = Vec::new();
     collect(
         "",

@@ -12,7 +12,7 @@ use cirrus_lua::Extensions;
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::NodeIdentity;
 use cirrus_proto::limits::{CurrentLimits, SqlLimits};
-use cirrus_proto::{Failure, Reason, SHARDS_MAX};
+use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::{Quarantine, QuarantineSettings};
 use cirrus_replication::{ReadDiskUsage, Replication, ReplicationConfig, WantedReplica};
 use cirrus_routing::RequestPath;
@@ -55,8 +55,6 @@ impl DataDirectory {
     /// INVALID_FIELD for an invalid setting, NODE_CONFLICT for a directory that is incomplete or
     /// belongs to another node.
     pub(crate) fn check(config: &mut NodeConfig) -> Result<DataDirectory, Failure> {
-        check_ranges(config)?;
-
         let disk = config.machine.disk.clone();
         let (identity_file, stored_identity) = IdentityFile::open(disk, config.data_dir.clone())?;
         if let Some(stored) = &stored_identity {
@@ -154,18 +152,6 @@ impl DataDirectory {
             },
         })
     }
-}
-
-/// Checks the node's id and the number of shards.
-fn check_ranges(config: &NodeConfig) -> Result<(), Failure> {
-    if config.node_id == 0 {
-        return Err(Failure::invalid_field("node_id", "must be above 0"));
-    }
-    if config.shard_count == 0 || config.shard_count > SHARDS_MAX {
-        let problem = format!("must be 1 to {SHARDS_MAX}, not {}", config.shard_count);
-        return Err(Failure::invalid_field("shards", problem));
-    }
-    Ok(())
 }
 
 /// Checks that the data directory does not belong to another node.
