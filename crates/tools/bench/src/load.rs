@@ -378,45 +378,66 @@ where
         plan.operation.name(),
         counted(plan.clients, "client")
     );
-    let warmup_title = format!("{title} · warming up");
-    show_progress(&progress, &warmup_title, &notes, window.start).await;
-
-    let processor_before = cpu_clock::process_time();
-    let server_before = driver.processor_time().await;
-    show_progress(&progress, &title, &notes, window.end).await;
-    let processor_time = Some(cpu_clock::process_time() - processor_before);
-    let server_after = driver.processor_time().await;
-    let server_time = server_after
-        .zip(server_before)
-        .and_then(|(after, before)| after.since(before));
+    let servers = || driver.processor_time();
+    let mut measurement = Measurement::observe(&progress, &title, &notes, window, servers).await;
 
     progress.set_message(format!("{title} · waiting for the last answers"));
-    let unanswered = finish(clients).await?;
+    let no_answer = format!(
+        "a client got no answer within {} s of the end",
+        GRACE.as_secs()
+    );
+    measurement.add_clients(clients, &notes, &no_answer).await?;
     progress.finish_and_clear();
-
-    let mut merged = merge_all(&notes);
-    for _ in 0..unanswered {
-        let message = format!(
-            "a client got no answer within {} s of the end",
-            GRACE.as_secs()
-        );
-        merged.note_error(&OperationError::new("NO_ANSWER", message));
-    }
-    Ok(Measurement {
-        notes: merged,
-        length: plan.length,
-        processor_time,
-        server_time,
-    })
+    Ok(measurement)
 }
 
-/// Returns the measurements of all clients together.
-pub(crate) fn merge_all(recorders: &[Arc<Mutex<Recorder>>]) -> Recorder {
-    let mut merged = Recorder::new();
-    for recorder in recorders {
-        merged.merge(&recorder.lock());
+impl Measurement {
+    /// Shows the clients' progress until the window ends, and measures the processor time in it.
+    /// `servers` returns the time that the servers have used so far.
+    pub(crate) async fn observe<F: Future<Output = Option<ServerTime>>>(
+        progress: &ProgressBar,
+        title: &str,
+        notes: &[Arc<Mutex<Recorder>>],
+        window: Window,
+        servers: impl Fn() -> F,
+    ) -> Measurement {
+        let warmup_title = format!("{title} · warming up");
+        show_progress(progress, &warmup_title, notes, window.start).await;
+
+        let processor_before = cpu_clock::process_time();
+        let server_before = servers().await;
+        show_progress(progress, title, notes, window.end).await;
+        let processor_time = Some(cpu_clock::process_time() - processor_before);
+        let server_after = servers().await;
+
+        Measurement {
+            notes: Recorder::new(),
+            length: window.end - window.start,
+            processor_time,
+            server_time: server_after
+                .zip(server_before)
+                .and_then(|(after, before)| after.since(before)),
+        }
     }
-    merged
+
+    /// Waits for the clients, and adds what they have recorded. Each one that does not finish in
+    /// time counts as an error with the message `no_answer`.
+    pub(crate) async fn add_clients(
+        &mut self,
+        clients: Vec<JoinHandle<()>>,
+        notes: &[Arc<Mutex<Recorder>>],
+        no_answer: &str,
+    ) -> anyhow::Result<()> {
+        let unanswered = finish(clients).await?;
+        for recorder in notes {
+            self.notes.merge(&recorder.lock());
+        }
+        for _ in 0..unanswered {
+            self.notes
+                .note_error(&OperationError::new("NO_ANSWER", no_answer));
+        }
+        Ok(())
+    }
 }
 
 /// Waits for the clients to finish, and returns how many of them did not finish in time.

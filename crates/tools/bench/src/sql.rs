@@ -32,7 +32,7 @@ use anyhow::Context as _;
 use tempfile::TempDir;
 
 use self::cirrus::CirrusDatabases;
-use self::databases::{Databases, Filled, WritePlan, fill, read_each_once, read_open, write};
+use self::databases::{Databases, Filled, fill, read_each_once, read_open, write};
 use self::disk::ClusterDisk;
 use self::own_cluster::OwnCluster;
 use self::plain::{Journal, PlainFiles};
@@ -95,8 +95,10 @@ async fn measure_all(
 ) -> anyhow::Result<SqlReport> {
     let mut report = measure_cirrus(args, endpoints, scratch).await?;
     if let (Some(Peer::Sqlite), Some(scratch)) = (args.compare, scratch) {
-        let plain = measure_plain(args, &scratch.join("sqlite")).await?;
-        report.systems.extend(plain);
+        let root = scratch.join("sqlite");
+        let journal = measure_plain_with_journal(args, &root).await?;
+        let wal = measure_plain_with_wal(args, &root).await?;
+        report.systems.extend([journal, wal]);
     }
     Ok(report)
 }
@@ -125,7 +127,7 @@ async fn measure_cirrus(
 
     let mut cirrus = SystemReport::new("cirrus");
     let before = disk::of_cluster(databases.client()).await?;
-    let filled = fill(&databases, "cirrus · filling", args.databases, args.clients).await?;
+    let filled = fill(&databases, "cirrus · filling", args).await?;
     cirrus.filled(filled, args.databases);
 
     // After a restart, all data is on disk, and no database is open.
@@ -146,8 +148,8 @@ async fn measure_cirrus(
         }
     }
 
-    measure_reads(args, &databases, &mut cirrus).await?;
-    measure_writes(args, &databases, &mut cirrus).await?;
+    measure_first_reads(args, &databases, &mut cirrus).await?;
+    measure_open_databases(args, &databases, &mut cirrus).await?;
     drop(databases);
     if let Some(cluster) = &mut dev_cluster {
         cluster.stop().await?;
@@ -199,61 +201,37 @@ fn idle_size(
     Some(IdleSize {
         disk_bytes: each(after.state_bytes.saturating_sub(before.state_bytes)),
         unflushed_memory_bytes: each(after.memory_bytes.saturating_sub(before.memory_bytes)),
-        uncompressed_bytes: None,
-        log_bytes: None,
-        snapshot_bytes: None,
+        ..IdleSize::default()
     })
 }
 
-async fn measure_reads<D: Databases>(
+async fn measure_first_reads<D: Databases>(
     args: &SqlArgs,
     databases: &D,
     report: &mut SystemReport,
 ) -> anyhow::Result<()> {
-    let length = Duration::from_secs_f64(args.seconds);
     let title = format!("{} · first read of each database", report.system);
-    let cold = read_each_once(databases, &title, args.databases, args.rows, length).await?;
+    let cold = read_each_once(databases, &title, args).await?;
     report.read_cold = Some(Reads::new(&cold));
-    measure_open_reads(args, databases, report).await
-}
-
-async fn measure_open_reads<D: Databases>(
-    args: &SqlArgs,
-    databases: &D,
-    report: &mut SystemReport,
-) -> anyhow::Result<()> {
-    let length = Duration::from_secs_f64(args.seconds);
-    let title = format!("{} · reads of open databases", report.system);
-    let open = read_open(databases, &title, args.databases, args.rows, length).await?;
-    report.read_open = Some(Reads::new(&open));
     Ok(())
 }
 
-async fn measure_writes<D: Databases>(
+/// Measures reads of open databases, and then writes.
+async fn measure_open_databases<D: Databases>(
     args: &SqlArgs,
     databases: &D,
     report: &mut SystemReport,
 ) -> anyhow::Result<()> {
+    let title = format!("{} · reads of open databases", report.system);
+    let open = read_open(databases, &title, args).await?;
+    report.read_open = Some(Reads::new(&open));
+
     for &active in &args.active {
-        let plan = WritePlan {
-            active,
-            rows: args.rows,
-            clients: args.clients,
-            warmup: Duration::from_secs_f64(args.warmup_seconds),
-            length: Duration::from_secs_f64(args.seconds),
-        };
         let title = format!("{} · writes in {active} databases", report.system);
-        let written = write(databases, &title, plan).await?;
+        let written = write(databases, &title, active, args).await?;
         report.writes.push(Writing::new(active, &written));
     }
     Ok(())
-}
-
-/// Measures plain SQLite with files below `root`, once with each kind of journal.
-async fn measure_plain(args: &SqlArgs, root: &Path) -> anyhow::Result<[SystemReport; 2]> {
-    let journal = measure_plain_with_journal(args, root, OPEN_FILES_MAX).await?;
-    let wal = measure_plain_with_wal(args, root, OPEN_FILES_MAX).await?;
-    Ok([journal, wal])
 }
 
 /// About as many small databases as a node with 16 GiB keeps open.
@@ -263,62 +241,40 @@ const OPEN_FILES_MAX: usize = 20_000;
 const NO_OPEN_FILES: usize = 0;
 
 /// Creates the files, and measures them with a rollback journal.
-async fn measure_plain_with_journal(
-    args: &SqlArgs,
-    root: &Path,
-    connections_max: usize,
-) -> anyhow::Result<SystemReport> {
+async fn measure_plain_with_journal(args: &SqlArgs, root: &Path) -> anyhow::Result<SystemReport> {
     let mut report = SystemReport::new("sqlite");
     let closed_files = plain_files(args, root, NO_OPEN_FILES, Journal::Delete)?;
-    let filled = fill(
-        &closed_files,
-        "sqlite · filling",
-        args.databases,
-        args.clients,
-    )
-    .await?;
+    let filled = fill(&closed_files, "sqlite · filling", args).await?;
     sync_disk().await?;
     report.filled(filled, args.databases);
 
     let bytes = disk::of_directory(root, &|_| true)?;
     report.idle = Some(IdleSize {
         disk_bytes: bytes as f64 / f64::from(args.databases),
-        unflushed_memory_bytes: 0.0,
-        uncompressed_bytes: None,
-        log_bytes: None,
-        snapshot_bytes: None,
+        ..IdleSize::default()
     });
 
-    let length = Duration::from_secs_f64(args.seconds);
-    let title = "sqlite · first read of each database";
-    let cold = read_each_once(&closed_files, title, args.databases, args.rows, length).await?;
-    report.read_cold = Some(Reads::new(&cold));
+    measure_first_reads(args, &closed_files, &mut report).await?;
 
-    let open_files = plain_files(args, root, connections_max, Journal::Delete)?;
+    let open_files = plain_files(args, root, OPEN_FILES_MAX, Journal::Delete)?;
     report.connections_max = Some(open_files.connections_max());
-    measure_open_reads(args, &open_files, &mut report).await?;
-    measure_writes(args, &open_files, &mut report).await?;
+    measure_open_databases(args, &open_files, &mut report).await?;
     Ok(report)
 }
 
 /// Switches the existing files to write-ahead logs, and measures them again.
-async fn measure_plain_with_wal(
-    args: &SqlArgs,
-    root: &Path,
-    connections_max: usize,
-) -> anyhow::Result<SystemReport> {
+async fn measure_plain_with_wal(args: &SqlArgs, root: &Path) -> anyhow::Result<SystemReport> {
     // Filling a database that exists only changes its kind of journal.
     let closed_files = plain_files(args, root, NO_OPEN_FILES, Journal::Wal)?;
     let title = "sqlite · write-ahead logs";
-    fill(&closed_files, title, args.databases, args.clients).await?;
+    fill(&closed_files, title, args).await?;
     drop(closed_files);
     sync_disk().await?;
 
     let mut report = SystemReport::new("sqlite wal");
-    let open_files = plain_files(args, root, connections_max, Journal::Wal)?;
+    let open_files = plain_files(args, root, OPEN_FILES_MAX, Journal::Wal)?;
     report.connections_max = Some(open_files.connections_max());
-    measure_open_reads(args, &open_files, &mut report).await?;
-    measure_writes(args, &open_files, &mut report).await?;
+    measure_open_databases(args, &open_files, &mut report).await?;
 
     // Forget the connections. Closing them would copy each write-ahead log into its database, just
     // before both files are removed.

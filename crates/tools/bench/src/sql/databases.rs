@@ -3,11 +3,11 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use cirrus_platform::cpu_clock;
 use parking_lot::Mutex;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -15,9 +15,10 @@ use rand::seq::SliceRandom as _;
 use tokio::task::JoinHandle;
 
 use super::address_book::{Write, Writes};
+use crate::arguments::SqlArgs;
 use crate::driver::ServerTime;
 use crate::format::thousands;
-use crate::load::{finish, merge_all, pause_after, progress_line, show_progress};
+use crate::load::{Measurement, finish, pause_after, progress_line, show_progress};
 use crate::recorder::{OperationError, Recorder, Window};
 
 /// A system that holds databases, numbered from 0.
@@ -75,17 +76,17 @@ struct FillState {
     failure: Mutex<Option<OperationError>>,
 }
 
-/// Creates the first `count` databases, `clients` of them at a time.
+/// Creates all databases. Each client creates one at a time.
 pub(crate) async fn fill<D: Databases>(
     databases: &D,
     title: &str,
-    count: u32,
-    clients: usize,
+    args: &SqlArgs,
 ) -> anyhow::Result<Filled> {
+    let count = args.databases;
     let state = Arc::new(FillState::default());
     let began = Instant::now();
-    let mut workers = Vec::with_capacity(clients);
-    for _ in 0..clients {
+    let mut workers = Vec::with_capacity(args.clients);
+    for _ in 0..args.clients {
         let client = fill_remaining(databases.clone(), count, Arc::clone(&state));
         workers.push(databases.spawn(client));
     }
@@ -171,29 +172,25 @@ const OPENING_READS: u32 = 16;
 pub(crate) async fn read_each_once<D: Databases>(
     databases: &D,
     title: &str,
-    count: u32,
-    rows: u32,
-    length: Duration,
+    args: &SqlArgs,
 ) -> anyhow::Result<Recorder> {
-    let mut order: Vec<u32> = (0..count).collect();
+    let mut order: Vec<u32> = (0..args.databases).collect();
     order.shuffle(&mut StdRng::seed_from_u64(1));
-    read(databases, title, order.into_iter(), rows, length).await
+    read(databases, title, order.into_iter(), args).await
 }
 
 /// Reads a few databases repeatedly, one at a time, so that all of them are open.
 pub(crate) async fn read_open<D: Databases>(
     databases: &D,
     title: &str,
-    count: u32,
-    rows: u32,
-    length: Duration,
+    args: &SqlArgs,
 ) -> anyhow::Result<Recorder> {
-    let few = OPEN_DATABASES.min(count);
+    let few = OPEN_DATABASES.min(args.databases);
     for _ in 0..OPENING_READS {
-        let notes = read(databases, title, 0..few, rows, length).await?;
+        let notes = read(databases, title, 0..few, args).await?;
         anyhow::ensure!(notes.error_count() == 0, "{title}: {:?}", notes.errors());
     }
-    read(databases, title, (0..few).cycle(), rows, length).await
+    read(databases, title, (0..few).cycle(), args).await
 }
 
 /// Reads one row of each database in `order`, one at a time, until the order or the time ends.
@@ -201,12 +198,12 @@ async fn read<D: Databases>(
     databases: &D,
     title: &str,
     order: impl Iterator<Item = u32> + Send + 'static,
-    rows: u32,
-    length: Duration,
+    args: &SqlArgs,
 ) -> anyhow::Result<Recorder> {
-    let window = Window::after(Duration::ZERO, length);
+    let window = Window::after(Duration::ZERO, Duration::from_secs_f64(args.seconds));
     let notes = Arc::new(Mutex::new(Recorder::new()));
 
+    let rows = args.rows;
     let client_databases = databases.clone();
     let client_notes = notes.clone();
     let mut client = databases.spawn(async move {
@@ -244,72 +241,32 @@ async fn read<D: Databases>(
     Ok(notes)
 }
 
-/// The measurements of the writes.
-#[derive(Clone, Debug)]
-pub(crate) struct Written {
-    pub(crate) notes: Recorder,
-    pub(crate) length: Duration,
-    pub(crate) processor_time: Option<Duration>,
-    pub(crate) server_time: Option<ServerTime>,
-}
-
-/// How the databases are written to.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct WritePlan {
-    /// Number of databases that are written to, beginning with database 0.
-    pub(crate) active: u32,
-    pub(crate) rows: u32,
-    pub(crate) clients: usize,
-    pub(crate) warmup: Duration,
-    pub(crate) length: Duration,
-}
-
-/// Runs clients that each change one row at a time, repeatedly.
+/// Runs clients that each change one row at a time, repeatedly, in the first `active` databases.
 pub(crate) async fn write<D: Databases>(
     databases: &D,
     title: &str,
-    plan: WritePlan,
-) -> anyhow::Result<Written> {
-    let window = Window::after(plan.warmup, plan.length);
-    let mut notes = Vec::with_capacity(plan.clients);
-    let mut clients = Vec::with_capacity(plan.clients);
-    for number in 0..plan.clients {
+    active: u32,
+    args: &SqlArgs,
+) -> anyhow::Result<Measurement> {
+    let warmup = Duration::from_secs_f64(args.warmup_seconds);
+    let window = Window::after(warmup, Duration::from_secs_f64(args.seconds));
+    let mut notes = Vec::with_capacity(args.clients);
+    let mut clients = Vec::with_capacity(args.clients);
+    for number in 0..args.clients {
         let recorder = Arc::new(Mutex::new(Recorder::new()));
         notes.push(Arc::clone(&recorder));
-        let writes = Writes::new(plan.active, plan.rows, number);
+        let writes = Writes::new(active, args.rows, number);
         let client = write_one_by_one(databases.clone(), writes, window, recorder);
         clients.push(databases.spawn(client));
     }
 
     let progress = progress_line();
-    let warmup_title = format!("{title} · warming up");
-    show_progress(&progress, &warmup_title, &notes, window.start).await;
-
-    let processor_before = cpu_clock::process_time();
-    let servers_before = databases.processor_time().await;
-    show_progress(&progress, title, &notes, window.end).await;
-    let processor_time = Some(cpu_clock::process_time() - processor_before);
-    let servers_after = databases.processor_time().await;
-    let server_time = servers_after
-        .zip(servers_before)
-        .and_then(|(after, before)| after.since(before));
-
-    let unanswered = finish(clients).await?;
+    let servers = || databases.processor_time();
+    let mut measurement = Measurement::observe(&progress, title, &notes, window, servers).await;
+    let no_answer = "a client got no answer in time";
+    measurement.add_clients(clients, &notes, no_answer).await?;
     progress.finish_and_clear();
-
-    let mut merged = merge_all(&notes);
-    for _ in 0..unanswered {
-        merged.note_error(&OperationError::new(
-            "NO_ANSWER",
-            "a client got no answer in time",
-        ));
-    }
-    Ok(Written {
-        notes: merged,
-        length: plan.length,
-        processor_time,
-        server_time,
-    })
+    Ok(measurement)
 }
 
 /// One client of [`write()`]: changes one row after the other, until the measured time is over.

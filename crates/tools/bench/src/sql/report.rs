@@ -5,10 +5,12 @@ use std::fmt;
 use std::time::Duration;
 
 use cirrus_proto::counted;
+use comfy_table::Table;
 use serde::{Deserialize, Serialize};
 
-use super::databases::{Filled, Written};
+use super::databases::Filled;
 use crate::format::{latency, ratio, thousands};
+use crate::load::Measurement;
 use crate::recorder::{ErrorTally, Recorder};
 use crate::report::{Latencies, latencies, table};
 
@@ -37,7 +39,7 @@ pub struct SqlReport {
 }
 
 /// The results of one system.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SystemReport {
     /// "cirrus", "sqlite" (a rollback journal) or "sqlite wal".
     pub system: String,
@@ -63,7 +65,7 @@ pub struct SystemReport {
 }
 
 /// Size of a database that is not in use, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct IdleSize {
     /// Size on the disk of each node that holds it.
     pub disk_bytes: f64,
@@ -127,7 +129,7 @@ impl Reads {
 }
 
 impl Writing {
-    pub(crate) fn new(active: u32, written: &Written) -> Writing {
+    pub(crate) fn new(active: u32, written: &Measurement) -> Writing {
         let operations = written.notes.latencies().len();
         let seconds = written.length.as_secs_f64();
         let each = |time: Duration| time.as_secs_f64() * 1e6 / operations as f64;
@@ -152,12 +154,7 @@ impl SystemReport {
     pub(crate) fn new(system: &str) -> SystemReport {
         SystemReport {
             system: system.to_owned(),
-            filled_per_second: None,
-            idle: None,
-            read_cold: None,
-            read_open: None,
-            writes: Vec::new(),
-            connections_max: None,
+            ..SystemReport::default()
         }
     }
 
@@ -202,109 +199,78 @@ impl SqlReport {
         Ok(())
     }
 
-    /// Returns the table's rows.
-    fn lines(&self) -> Vec<Line> {
-        let mut lines = vec![
-            Line::new("databases filled/s", thousands, |system| {
-                system.filled_per_second
-            }),
-            Line::new("bytes on disk, idle", thousands, |system| {
-                Some(system.idle?.disk_bytes)
-            }),
-        ];
-        lines.extend(read_lines("first read", |system| system.read_cold.as_ref()));
-        lines.extend(read_lines("read, open", |system| system.read_open.as_ref()));
+    /// Adds all rows to the table.
+    fn add_rows(&self, table: &mut Table) {
+        table.add_row(self.row("databases filled/s", thousands, |system| {
+            system.filled_per_second
+        }));
+        table.add_row(self.row("bytes on disk, idle", thousands, |system| {
+            Some(system.idle?.disk_bytes)
+        }));
+        self.add_reads(table, "first read", |system| system.read_cold.as_ref());
+        self.add_reads(table, "read, open", |system| system.read_open.as_ref());
 
         // All systems have measured the same numbers of active databases, in the same order.
         if let Some(first) = self.systems.first() {
             for (index, writing) in first.writes.iter().enumerate() {
-                lines.extend(write_lines(index, writing.active));
+                self.add_writes(table, index, writing.active);
             }
         }
-        lines
     }
-}
 
-/// Returns the lines with the latencies of one kind of read.
-fn read_lines(title: &str, find_reads: FindReads) -> Vec<Line> {
-    let quantiles: [(&str, Quantile); 3] = [
-        ("p50", |latencies| latencies.p50),
-        ("p99", |latencies| latencies.p99),
-        ("max", |latencies| latencies.max),
-    ];
-    let mut lines = Vec::new();
-    for (name, quantile) in quantiles {
-        let number = move |system: &SystemReport| match find_reads(system) {
-            Some(reads) if reads.operations > 0 => Some(quantile(&reads.latency_us)),
-            _ => None,
+    /// Adds the rows with the latencies of one kind of read.
+    fn add_reads(&self, table: &mut Table, title: &str, find_reads: FindReads) {
+        let quantiles: [(&str, Quantile); 3] = [
+            ("p50", |latencies| latencies.p50),
+            ("p99", |latencies| latencies.p99),
+            ("max", |latencies| latencies.max),
+        ];
+        for (name, quantile) in quantiles {
+            let number = |system: &SystemReport| match find_reads(system) {
+                Some(reads) if reads.operations > 0 => Some(quantile(&reads.latency_us)),
+                _ => None,
+            };
+            table.add_row(self.row(&format!("{title}, {name}"), latency, number));
+        }
+    }
+
+    /// Adds the rows for each system's writes at `index`, which went to `active` databases.
+    fn add_writes(&self, table: &mut Table, index: usize, active: u32) {
+        let title = format!("{} active", thousands(active.into()));
+        let throughput = |system: &SystemReport| {
+            let writing = system.writes.get(index)?;
+            Some(writing.throughput_per_second)
         };
-        lines.push(Line::new(format!("{title}, {name}"), latency, number));
-    }
-    lines
-}
+        table.add_row(self.row(&format!("{title}: writes/s"), thousands, throughput));
 
-/// Returns the lines for each system's writes at `index`, which went to `active` databases.
-fn write_lines(index: usize, active: u32) -> Vec<Line> {
-    let title = format!("{} active", thousands(active.into()));
-    let throughput = move |system: &SystemReport| {
-        let writing = system.writes.get(index)?;
-        Some(writing.throughput_per_second)
-    };
-    let mut lines = vec![Line::new(
-        format!("{title}: writes/s"),
-        thousands,
-        throughput,
-    )];
-
-    let quantiles: [(&str, Quantile); 3] = [
-        ("p50", |latencies| latencies.p50),
-        ("p99", |latencies| latencies.p99),
-        ("p99.9", |latencies| latencies.p99_9),
-    ];
-    for (name, quantile) in quantiles {
-        let number = move |system: &SystemReport| match system.writes.get(index) {
-            Some(writing) if writing.operations > 0 => Some(quantile(&writing.latency_us)),
-            _ => None,
-        };
-        lines.push(Line::new(format!("{title}: {name}"), latency, number));
-    }
-    lines
-}
-
-type FindReads = fn(&SystemReport) -> Option<&Reads>;
-type Quantile = fn(&Latencies) -> f64;
-type Number = Box<dyn Fn(&SystemReport) -> Option<f64>>;
-
-/// A row of the table: how to find its number in a system's report, and how to show it.
-struct Line {
-    title: String,
-    show: fn(f64) -> String,
-    number: Number,
-}
-
-impl Line {
-    fn new(
-        title: impl Into<String>,
-        show: fn(f64) -> String,
-        number: impl Fn(&SystemReport) -> Option<f64> + 'static,
-    ) -> Line {
-        Line {
-            title: title.into(),
-            show,
-            number: Box::new(number),
+        let quantiles: [(&str, Quantile); 3] = [
+            ("p50", |latencies| latencies.p50),
+            ("p99", |latencies| latencies.p99),
+            ("p99.9", |latencies| latencies.p99_9),
+        ];
+        for (name, quantile) in quantiles {
+            let number = |system: &SystemReport| match system.writes.get(index) {
+                Some(writing) if writing.operations > 0 => Some(quantile(&writing.latency_us)),
+                _ => None,
+            };
+            table.add_row(self.row(&format!("{title}: {name}"), latency, number));
         }
     }
 
     /// Returns the title, each system's number, and the ratios of Cirrus, which is the first
     /// system, to each other one.
-    fn cells(&self, systems: &[SystemReport]) -> Vec<String> {
-        let numbers: Vec<Option<f64>> =
-            systems.iter().map(|system| (self.number)(system)).collect();
+    fn row(
+        &self,
+        title: &str,
+        show: fn(f64) -> String,
+        number_of: impl Fn(&SystemReport) -> Option<f64>,
+    ) -> Vec<String> {
+        let numbers: Vec<Option<f64>> = self.systems.iter().map(number_of).collect();
         let dash = || "–".to_owned();
 
-        let mut cells = vec![self.title.clone()];
+        let mut cells = vec![title.to_owned()];
         for number in &numbers {
-            cells.push(number.map_or_else(dash, self.show));
+            cells.push(number.map_or_else(dash, show));
         }
         if let Some((cirrus, peers)) = numbers.split_first() {
             for peer in peers {
@@ -318,6 +284,9 @@ impl Line {
     }
 }
 
+type FindReads = fn(&SystemReport) -> Option<&Reads>;
+type Quantile = fn(&Latencies) -> f64;
+
 impl fmt::Display for SqlReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let peers = self.systems.iter().skip(1);
@@ -329,9 +298,7 @@ impl fmt::Display for SqlReport {
         header.extend(ratios.iter().map(String::as_str));
 
         let mut table = table(&header, 1);
-        for line in self.lines() {
-            table.add_row(line.cells(&self.systems));
-        }
+        self.add_rows(&mut table);
         writeln!(f, "{table}")?;
 
         self.write_setup(f)?;
