@@ -24,7 +24,9 @@ pub(crate) trait Driver: Sync {
     type Session: Session;
 
     /// Prepares the operation before any client starts, for example by uploading a procedure.
-    fn prepare(&self, operation: Operation) -> impl Future<Output = anyhow::Result<()>> + Send;
+    fn prepare(&self, _operation: Operation) -> impl Future<Output = anyhow::Result<()>> + Send {
+        async { Ok(()) }
+    }
 
     /// Opens one client's session. `client` counts from 0.
     fn session(&self, client: usize) -> impl Future<Output = anyhow::Result<Self::Session>> + Send;
@@ -70,7 +72,9 @@ pub(crate) trait Session: Send + 'static {
     ) -> impl Future<Output = Result<Option<usize>, OperationError>> + Send;
 
     /// Calls a procedure that adds one to the number stored under the key.
-    fn call(&mut self, key: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send;
+    fn call(&mut self, _key: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send {
+        unsupported()
+    }
 
     /// Calls a procedure that subtracts one from the number under one key, and adds it to that
     /// under another.
@@ -79,12 +83,7 @@ pub(crate) trait Session: Send + 'static {
         _from: Bytes,
         _to: Bytes,
     ) -> impl Future<Output = Result<(), OperationError>> + Send {
-        async {
-            Err(OperationError::new(
-                "UNSUPPORTED",
-                "--op transfer is not supported for this system",
-            ))
-        }
+        unsupported()
     }
 
     /// Calls a procedure that adds an article to the cart under the key, and returns its total.
@@ -92,12 +91,7 @@ pub(crate) trait Session: Send + 'static {
         &mut self,
         _key: Bytes,
     ) -> impl Future<Output = Result<i64, OperationError>> + Send {
-        async {
-            Err(OperationError::new(
-                "UNSUPPORTED",
-                "this system does not run procedures",
-            ))
-        }
+        unsupported()
     }
 
     /// Reads up to `pairs` pairs from `start` up to `end`, and returns their number. An empty
@@ -108,45 +102,27 @@ pub(crate) trait Session: Send + 'static {
         _end: Bytes,
         _pairs: u64,
     ) -> impl Future<Output = Result<u64, OperationError>> + Send {
-        async {
-            Err(OperationError::new(
-                "UNSUPPORTED",
-                "the bench cannot scan this system",
-            ))
-        }
+        unsupported()
     }
 
     /// Takes the first job of the queue, and appends one with this value.
     fn cycle(&mut self, _value: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send {
-        async {
-            Err(OperationError::new(
-                "UNSUPPORTED",
-                "--op queue is not supported for this system",
-            ))
-        }
+        unsupported()
     }
 
     /// Adds one to the counter in the shared database.
     fn update_row(&mut self) -> impl Future<Output = Result<(), OperationError>> + Send {
-        async {
-            Err(OperationError::new(
-                "UNSUPPORTED",
-                "this system has no SQL databases",
-            ))
-        }
+        unsupported()
     }
 }
 
-/// One client's streams, for many requests at a time.
-pub(crate) trait PipelinedSession: Send + 'static {
-    /// Sends a request. `id` must be below the session's window, and must not belong to another
-    /// request in flight.
-    fn submit(&mut self, id: usize, request: Request);
-
-    /// Waits for the answer to any of the requests in flight. Never returns if there are none.
-    fn completion(
-        &mut self,
-    ) -> impl Future<Output = (usize, Result<Answer, OperationError>)> + Send;
+/// Fails a request that a system cannot serve. `System::require_support` refuses such a run before
+/// it begins.
+async fn unsupported<T>() -> Result<T, OperationError> {
+    Err(OperationError::new(
+        "UNSUPPORTED",
+        "the bench cannot run this operation on this system",
+    ))
 }
 
 /// The answer to a request.

@@ -16,7 +16,8 @@ use tokio::task::JoinHandle;
 
 use crate::arguments::{KvArgs, Mode};
 use crate::driver::cirrus::CirrusDriver;
-use crate::driver::{Answer, Driver, PipelinedSession, ServerTime, Session, perform};
+use crate::driver::cirrus::pipeline::Pipeline;
+use crate::driver::{Answer, Driver, ServerTime, Session, perform};
 use crate::format;
 use crate::recorder::{OperationError, Recorder, Window};
 use crate::workload::{KeySpace, Operation, Request, RequestSource, ValuePool};
@@ -293,7 +294,7 @@ async fn ask_one_by_one<S: Session>(mut session: S, mut work: Work) {
 
 /// Runs a client with `in_flight` requests in flight. Each answer frees its id for the next
 /// request, until the measured time is over.
-async fn ask_by_window<P: PipelinedSession>(mut session: P, mut work: Work, in_flight: usize) {
+async fn ask_by_window(mut session: Pipeline, mut work: Work, in_flight: usize) {
     let mut began = Vec::with_capacity(in_flight);
     for id in 0..in_flight {
         began.push(Instant::now());

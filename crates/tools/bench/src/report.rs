@@ -300,7 +300,7 @@ pub(crate) fn latencies(histogram: &Histogram<u32>) -> Latencies {
 /// Describes the work: "put", "put, pipeline of 256".
 fn work(operation: Operation, mode: Mode, window: usize) -> String {
     match mode {
-        Mode::Unary => operation.name().to_owned(),
+        Mode::Unary => operation.name(),
         Mode::Pipeline => format!("{}, pipeline of {window}", operation.name()),
     }
 }

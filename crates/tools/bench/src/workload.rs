@@ -1,6 +1,7 @@
 //! Generates the workload: keys, values, and the mix of operations.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use clap::ValueEnum as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rand_distr::Zipf;
@@ -54,25 +55,11 @@ pub enum Operation {
 
 impl Operation {
     /// Returns the operation's name on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Operation::Put => "put",
-            Operation::Get => "get",
-            Operation::Mixed => "mixed",
-            Operation::Scan => "scan",
-            Operation::Call => "call",
-            Operation::Transfer => "transfer",
-            Operation::Cart => "cart",
-            Operation::Queue => "queue",
-            Operation::SqlUpdate => "sql-update",
-            Operation::Watch => "watch",
-            Operation::YcsbA => "ycsb-a",
-            Operation::YcsbB => "ycsb-b",
-            Operation::YcsbC => "ycsb-c",
-            Operation::YcsbD => "ycsb-d",
-            Operation::YcsbE => "ycsb-e",
-            Operation::YcsbF => "ycsb-f",
-        }
+    pub fn name(self) -> String {
+        let value = self
+            .to_possible_value()
+            .expect("invariant: the command line has every operation");
+        value.get_name().to_owned()
     }
 
     /// Whether the operation reads values. If so, they must be stored before the measurement.

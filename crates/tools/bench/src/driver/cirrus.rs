@@ -8,13 +8,14 @@
 //!
 //! With `--separate-connections`, each of the bench's clients has a `cirrus-client` of its own.
 
-mod pipeline;
+pub(crate) mod pipeline;
 #[cfg(test)]
 mod tests;
 pub(crate) mod watchers;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -25,6 +26,7 @@ use cirrus_proto::v1::{
     CallRequest, GetRequest, PutRequest, ScanRequest, SqlDatabase, SqlExecuteRequest, SqlStatement,
     StatusRequest,
 };
+use pipeline::Pipeline;
 use tokio::task::JoinHandle;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -33,7 +35,6 @@ use super::{Driver, ServerTime, Session, grpc, patiently};
 use crate::cart;
 use crate::recorder::OperationError;
 use crate::workload::Operation;
-use pipeline::Pipeline;
 
 /// The library that `--op call` uses: a read-modify-write of two keys, in the style of LightCloud's
 /// scripts.
@@ -282,6 +283,13 @@ impl CirrusSession {
             script_us: self.script_us.clone(),
         }
     }
+
+    /// Calls a procedure, counts its processor time, and returns its result.
+    async fn run_procedure(&self, call: CallRequest) -> Result<Bytes, OperationError> {
+        let answer = self.client.raw().send(call).await?;
+        self.script_us.fetch_add(answer.cpu_us, Relaxed);
+        Ok(answer.result)
+    }
 }
 
 // The everyday methods of the client would copy each key and value.
@@ -315,11 +323,9 @@ impl Session for CirrusSession {
             args: vec![Bytes::from_static(b"1")],
             ..Default::default()
         };
-        let answer = self.client.raw().send(call).await?;
-        self.script_us.fetch_add(answer.cpu_us, Relaxed);
+        let sum = self.run_procedure(call).await?;
 
         // The call has added one, so the counter must be positive.
-        let sum = answer.result;
         match std::str::from_utf8(&sum).map(str::parse::<i64>) {
             Ok(Ok(1..)) => Ok(()),
             _ => Err(OperationError::new(
@@ -339,9 +345,7 @@ impl Session for CirrusSession {
             args,
             ..Default::default()
         };
-        let answer = self.client.raw().send(call).await?;
-        self.script_us.fetch_add(answer.cpu_us, Relaxed);
-        Ok(())
+        self.run_procedure(call).await.map(drop)
     }
 
     async fn add_to_cart(&mut self, key: Bytes) -> Result<i64, OperationError> {
@@ -350,10 +354,9 @@ impl Session for CirrusSession {
             key,
             ..Default::default()
         };
-        let answer = self.client.raw().send(call).await?;
-        self.script_us.fetch_add(answer.cpu_us, Relaxed);
+        let result = self.run_procedure(call).await?;
 
-        let total = String::from_utf8_lossy(&answer.result);
+        let total = String::from_utf8_lossy(&result);
         total.parse().map_err(|_| {
             let problem = format!("the cart procedure returned {total:?}; expected a number");
             OperationError::new("WRONG_RESULT", problem)
@@ -378,9 +381,7 @@ impl Session for CirrusSession {
             args: vec![job],
             ..Default::default()
         };
-        let answer = self.client.raw().send(call).await?;
-        self.script_us.fetch_add(answer.cpu_us, Relaxed);
-        Ok(())
+        self.run_procedure(call).await.map(drop)
     }
 
     async fn update_row(&mut self) -> Result<(), OperationError> {

@@ -18,7 +18,6 @@ use tonic::Status;
 use self::connection::Connection;
 use super::{Driver, Session, grpc, patiently};
 use crate::recorder::OperationError;
-use crate::workload::Operation;
 
 /// Generated from `proto/etcdserverpb`.
 #[allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
@@ -79,10 +78,6 @@ async fn is_leader(connection: &Connection) -> anyhow::Result<bool> {
 impl Driver for EtcdDriver {
     type Session = EtcdSession;
 
-    async fn prepare(&self, _: Operation) -> anyhow::Result<()> {
-        Ok(())
-    }
-
     async fn session(&self, client: usize) -> anyhow::Result<EtcdSession> {
         let connection = self.connections[client % self.connections.len()].clone();
         Ok(EtcdSession { connection })
@@ -126,13 +121,6 @@ impl Session for EtcdSession {
             ..Default::default()
         };
         Ok(self.range(request).await?.kvs.len() as u64)
-    }
-
-    async fn call(&mut self, _: Bytes) -> Result<(), OperationError> {
-        Err(OperationError::new(
-            "UNSUPPORTED",
-            "etcd does not run procedures",
-        ))
     }
 }
 

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use super::line_connection::LineConnection;
 use super::{Driver, Session, patiently, unexpected};
 use crate::recorder::OperationError;
-use crate::workload::Operation;
 
 /// A memcached server.
 pub(crate) struct MemcachedDriver {
@@ -35,10 +34,6 @@ impl MemcachedDriver {
 
 impl Driver for MemcachedDriver {
     type Session = MemcachedSession;
-
-    async fn prepare(&self, _: Operation) -> anyhow::Result<()> {
-        Ok(())
-    }
 
     async fn session(&self, _: usize) -> anyhow::Result<MemcachedSession> {
         let connection = Some(LineConnection::open(&self.address).await?);
@@ -80,13 +75,6 @@ impl Session for MemcachedSession {
         let value = get(&mut connection, &key).await?;
         self.connection = Some(connection);
         Ok(value.map(|value| value.len()))
-    }
-
-    async fn call(&mut self, _: Bytes) -> Result<(), OperationError> {
-        Err(OperationError::new(
-            "UNSUPPORTED",
-            "memcached does not run procedures",
-        ))
     }
 }
 

@@ -98,7 +98,7 @@ impl RateReport {
 
         let mut table = table(&header, 1);
         table.add_row([
-            self.operation.name().to_owned(),
+            self.operation.name(),
             thousands(self.offered_per_second),
             thousands(self.useful_per_second),
             thousands(self.refused_per_second),

@@ -22,7 +22,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
 
 use super::{Connection, require_applied};
-use crate::driver::{Answer, PipelinedSession, grpc};
+use crate::driver::{Answer, grpc};
 use crate::recorder::OperationError;
 use crate::workload::Request;
 
@@ -142,10 +142,10 @@ impl Pipeline {
         let was_in_flight = self.in_flight.get_mut(id)?.take().is_some();
         was_in_flight.then_some(id)
     }
-}
 
-impl PipelinedSession for Pipeline {
-    fn submit(&mut self, id: usize, request: Request) {
+    /// Sends a request. `id` must be below the window, and must not belong to another request in
+    /// flight.
+    pub(crate) fn submit(&mut self, id: usize, request: Request) {
         let (lane, kind) = match request {
             Request::Put { key, value } => (
                 self.lane_for(&key),
@@ -189,7 +189,8 @@ impl PipelinedSession for Pipeline {
         self.lanes[lane].sender = Some(sender);
     }
 
-    async fn completion(&mut self) -> (usize, Result<Answer, OperationError>) {
+    /// Waits for the answer to any of the requests in flight. Never returns if there are none.
+    pub(crate) async fn completion(&mut self) -> (usize, Result<Answer, OperationError>) {
         loop {
             if let Some((id, error)) = self.failed.pop_front() {
                 return (id, Err(error));

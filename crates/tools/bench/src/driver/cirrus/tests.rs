@@ -3,30 +3,26 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use cirrus_proto::v1::cluster_server::{Cluster, ClusterServer};
 use cirrus_proto::v1::key_value_server::{KeyValue, KeyValueServer};
 use cirrus_proto::v1::procedures_server::{Procedures, ProceduresServer};
-use cirrus_proto::v1::{self, pipeline_request, pipeline_response};
-use cirrus_proto::{Reason, routing};
+use cirrus_proto::v1::{
+    self, CallRequest, GetRequest, PutRequest, StatusRequest, StatusResponse, UploadLibraryRequest,
+    pipeline_request, pipeline_response,
+};
+use cirrus_proto::{Failure, LEADER_METADATA, Reason, routing};
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
-use tonic::{Code, Request, Streaming};
-
-use cirrus_proto::v1::{
-    CallRequest, GetRequest, PutRequest, StatusRequest, StatusResponse, UploadLibraryRequest,
-};
-use cirrus_proto::{Failure, LEADER_METADATA};
-use std::sync::Arc;
-use tonic::{Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::*;
 use crate::arguments::{KvArgs, Mode};
-use crate::driver::PipelinedSession as _;
 use crate::load::{self, Plan};
 use crate::report::Report;
 use crate::target::{System, Target};

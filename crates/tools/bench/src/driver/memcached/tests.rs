@@ -12,6 +12,7 @@ use crate::arguments::{KvArgs, Mode};
 use crate::load::{self, Plan};
 use crate::report::Report;
 use crate::target::Target;
+use crate::workload::Operation;
 
 /// Runs a server that stores values, and refuses the key "full".
 async fn serve(stream: TcpStream) -> io::Result<()> {
