@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use cirrus_gateway::drain::OpenPort;
@@ -60,8 +60,6 @@ pub(crate) struct Connection {
     number: u64,
     state: Arc<ConnectionState>,
     table: Arc<ConnectionTable>,
-    /// False if the bytes are counted inside TLS instead.
-    pub(crate) counts_bytes: bool,
     /// Whether it has arrived at the public port.
     pub(crate) is_public: bool,
 }
@@ -170,7 +168,6 @@ impl Connections {
                 number,
                 state,
                 table: Arc::clone(&self.table),
-                counts_bytes: true,
                 is_public,
             };
             return (connection, address);
@@ -313,12 +310,7 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        let result = ready!(Pin::new(&mut *self.stream.lock()).poll_read(context, buffer));
-        if self.counts_bytes {
-            self.state.received(buffer.filled().len() - before);
-        }
-        Poll::Ready(result)
+        Pin::new(&mut *self.stream.lock()).poll_read(context, buffer)
     }
 }
 
@@ -328,13 +320,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let result = ready!(Pin::new(&mut *self.stream.lock()).poll_write(context, bytes));
-        if let Ok(written) = result
-            && self.counts_bytes
-        {
-            self.state.sent(written);
-        }
-        Poll::Ready(result)
+        Pin::new(&mut *self.stream.lock()).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -342,13 +328,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let result = ready!(Pin::new(&mut *self.stream.lock()).poll_write_vectored(context, parts));
-        if let Ok(written) = result
-            && self.counts_bytes
-        {
-            self.state.sent(written);
-        }
-        Poll::Ready(result)
+        Pin::new(&mut *self.stream.lock()).poll_write_vectored(context, parts)
     }
 
     /// Returns true for HTTP/1, so that hyper does not copy the parts of an answer, but keeps them
@@ -616,14 +596,18 @@ mod tests {
             let (mut connections, address) = connections(protocol, 10, impatient).await;
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(sent).await.unwrap();
-            let (mut connection, _) = connections.next().await;
+            let (connection, _) = connections.next().await;
             let looking = tokio::spawn(async move { connections.next().await.1 });
             let mut received = Vec::new();
-            let read = connection.read_to_end(&mut received);
+            let read = async {
+                // A silent client's connection is closed before its first byte.
+                if let Ok(mut opened) = Opened::of(connection, None).await {
+                    opened.read_to_end(&mut received).await.unwrap();
+                }
+            };
             tokio::time::timeout(WITHIN, read)
                 .await
-                .expect("it stays open")
-                .unwrap();
+                .expect("it stays open");
             assert_eq!(received, sent);
             assert!(is_closed(&mut client).await);
             looking.abort();
@@ -643,7 +627,8 @@ mod tests {
             .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             .await
             .unwrap();
-        let (mut connection, _) = connections.next().await;
+        let (connection, _) = connections.next().await;
+        let mut connection = Opened::of(connection, None).await.unwrap();
         connection.read_exact(&mut [0; 24]).await.unwrap();
         let _looking = tokio::spawn(async move { connections.next().await.1 });
         assert!(

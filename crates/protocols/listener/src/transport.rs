@@ -25,7 +25,7 @@ pub(crate) enum Handshake {
     Web(Arc<WebCertificate>),
 }
 
-/// A connection whose client has begun to speak.
+/// A connection whose client has begun to speak. It counts its bytes, without those that TLS adds.
 pub struct Opened {
     stream: Transport,
     /// What the protocol records about the connection's progress.
@@ -73,8 +73,6 @@ impl Opened {
             });
         };
 
-        // From here on, `Opened` counts the bytes, without those that TLS adds.
-        connection.counts_bytes = false;
         let accepted = match &handshake {
             Handshake::Node(tls, listener) => tls.accept(*listener, connection).await,
             Handshake::Web(web) => web.accept(connection).await.map(|stream| (stream, None)),
@@ -106,15 +104,13 @@ impl Opened {
         }
     }
 
-    /// Runs `write` on the stream, and counts the bytes. A plain connection counts them itself.
+    /// Runs `write` on the stream, and counts the bytes.
     fn write(
         &mut self,
         write: impl FnOnce(Pin<&mut dyn Stream>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         let written = ready!(write(self.stream()))?;
-        if matches!(self.stream, Transport::Tls { .. }) {
-            self.state.sent(written);
-        }
+        self.state.sent(written);
         Poll::Ready(Ok(written))
     }
 
@@ -126,6 +122,20 @@ impl Opened {
     }
 }
 
+/// Fails after a rotation of the authority, so that those who have a new certificate connect again.
+fn check_still_trusted(state: &ConnectionState, handshake: &Handshake) -> io::Result<()> {
+    if let Some(Some(certified)) = state.tls.get()
+        && let Handshake::Node(tls, _) = handshake
+        && !tls.still_trusts(certified)
+    {
+        return Err(io::Error::other(
+            "the CA that signed the client's certificate is no longer trusted; get a new \
+             certificate with `cirrus cert issue`, and connect again",
+        ));
+    }
+    Ok(())
+}
+
 impl AsyncRead for Opened {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -133,33 +143,25 @@ impl AsyncRead for Opened {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Opened { stream, state, .. } = &mut *self;
-        let (stream, unread_byte, handshake) = match stream {
-            Transport::Plain(connection) => return Pin::new(connection).poll_read(context, buffer),
+        let filled_before = buffer.filled().len();
+        match stream {
+            Transport::Plain(connection) => {
+                ready!(Pin::new(connection).poll_read(context, buffer))?
+            }
             Transport::Tls {
                 stream,
                 unread_byte,
                 handshake,
-            } => (stream, unread_byte, handshake),
-        };
-
-        // After a rotation, those who have a new certificate connect again.
-        if let Some(Some(certified)) = state.tls.get()
-            && let Handshake::Node(tls, _) = handshake
-            && !tls.still_trusts(certified)
-        {
-            return Poll::Ready(Err(io::Error::other(
-                "the CA that signed the client's certificate is no longer trusted; get a new \
-                 certificate with `cirrus cert issue`, and connect again",
-            )));
-        }
-
-        let filled_before = buffer.filled().len();
-        if buffer.remaining() > 0
-            && let Some(byte) = unread_byte.take()
-        {
-            buffer.put_slice(&[byte]);
-        } else {
-            ready!(Pin::new(stream).poll_read(context, buffer))?;
+            } => {
+                check_still_trusted(state, handshake)?;
+                if buffer.remaining() > 0
+                    && let Some(byte) = unread_byte.take()
+                {
+                    buffer.put_slice(&[byte]);
+                } else {
+                    ready!(Pin::new(stream).poll_read(context, buffer))?;
+                }
+            }
         }
         state.received(buffer.filled().len() - filled_before);
         Poll::Ready(Ok(()))
