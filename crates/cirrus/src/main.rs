@@ -46,7 +46,7 @@ impl Server for LinkedServer {
             ..Flags::default()
         };
         ServerConfig::from_layers(file, [], &flags, ResourceLimits::default())
-            .map_err(|error| CommandError::local(error.to_string()))?;
+            .map_err(|error| error.to_string())?;
         Ok(())
     }
 

@@ -57,8 +57,7 @@ pub(crate) fn run(arguments: &ServeArgs, format: Format) -> Outcome {
 }
 
 fn check(config: &ServerConfig, format: Format) -> Outcome {
-    let settings =
-        cirrus_server::check(config).map_err(|error| CommandError::local(error.to_string()))?;
+    let settings = cirrus_server::check(config).map_err(|error| error.to_string())?;
 
     let object = json!(settings);
     output::conclude(format, "The configuration is valid.", &object)
@@ -112,7 +111,7 @@ fn config(arguments: &ServeArgs) -> Result<ServerConfig, CommandError> {
         worker_threads: arguments.worker_threads,
     };
     let mut config = ServerConfig::load(arguments.config.as_deref(), &flags)
-        .map_err(|error| CommandError::local(error.to_string()))?;
+        .map_err(|error| error.to_string())?;
 
     if arguments.found_unfinalized {
         config.founding_level = feature_level::MIN;
@@ -205,7 +204,7 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
     let console: cirrus_server::ConsoleFiles = include!(concat!(env!("OUT_DIR"), "/console.rs"));
     cirrus_server::run(config, console, stop_requests, on_stop)
         .await
-        .map_err(|error| CommandError::local(error.to_string()))?;
+        .map_err(|error| error.to_string())?;
     Ok(ExitCode::SUCCESS)
 }
 

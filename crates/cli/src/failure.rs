@@ -13,7 +13,7 @@ use crate::output;
 pub type Outcome = Result<ExitCode, CommandError>;
 
 /// Why a command failed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct CommandError {
     /// A reason from the API, the name of a gRPC status code, or `LOCAL` for an error in this
     /// process.
@@ -54,11 +54,7 @@ impl CommandError {
         CommandError {
             reason: LOCAL.to_owned(),
             message: message.into(),
-            outcome_unknown: false,
-            metadata: Vec::new(),
-            beside: Vec::new(),
-            reader_gone: false,
-            answer: false,
+            ..CommandError::default()
         }
     }
 
@@ -163,16 +159,11 @@ impl CommandError {
     }
 
     pub(crate) fn for_programs(&self) -> Value {
-        let metadata: Map<String, Value> = self
-            .metadata
-            .iter()
-            .map(|(name, value)| (name.clone(), Value::from(value.as_str())))
-            .collect();
         let mut error = json!({
             "reason": self.reason,
             "message": self.message,
             "outcome_unknown": self.outcome_unknown,
-            "metadata": metadata,
+            "metadata": Value::from_iter(self.metadata.clone()),
         });
         if let Some(reason) = self.procedure_reason() {
             error["procedure_reason"] = Value::from(reason);
@@ -181,6 +172,13 @@ impl CommandError {
         let mut object = Map::from_iter([("error".to_owned(), error)]);
         object.extend(self.beside.clone());
         Value::from(object)
+    }
+}
+
+/// A bare message is an error that has arisen in this program.
+impl From<String> for CommandError {
+    fn from(message: String) -> Self {
+        CommandError::local(message)
     }
 }
 
@@ -195,9 +193,7 @@ impl From<ClientError> for CommandError {
                 .flat_map(|failure| failure.metadata)
                 .collect(),
             message: error.message,
-            beside: Vec::new(),
-            reader_gone: false,
-            answer: false,
+            ..CommandError::default()
         }
     }
 }

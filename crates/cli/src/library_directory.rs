@@ -65,8 +65,7 @@ impl LibraryDirectory {
                 continue;
             }
 
-            check_library_name(&file.stem)
-                .map_err(|failure| CommandError::local(at(&file.path, failure.message)))?;
+            check_library_name(&file.stem).map_err(|failure| at(&file.path, failure.message))?;
             if let Some(other) = paths_by_name.get(&file.stem) {
                 let problem = format!(
                     "{} has the same library name; rename or delete one of the files",

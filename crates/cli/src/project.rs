@@ -178,7 +178,7 @@ pub(crate) fn deploy_request(path: &Path, author: String) -> Result<DeployReques
 fn read_tests(directory: &LibraryDirectory) -> Result<Vec<SourceFile>, CommandError> {
     let mut files = Vec::new();
     for path in directory.test_files()? {
-        let source = std::fs::read(&path).map_err(|error| CommandError::local(at(&path, error)))?;
+        let source = std::fs::read(&path).map_err(|error| at(&path, error))?;
         files.push(SourceFile {
             name: path
                 .file_name()

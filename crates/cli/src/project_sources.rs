@@ -76,7 +76,9 @@ pub(crate) fn read_top_level(
 ) -> Result<Vec<SourceFile>, CommandError> {
     let mut files = Vec::new();
     for name in directory.libraries()? {
-        let source = directory.source(&name, None).map_err(local)?;
+        let source = directory
+            .source(&name, None)
+            .map_err(|failure| failure.message)?;
         files.push(SourceFile { name, source });
     }
     Ok(files)
@@ -87,7 +89,7 @@ pub(crate) fn read_modules(directory: &LibraryDirectory) -> Result<Vec<LuaModule
     let mut modules = Vec::new();
     for path in paths_in_folders(directory) {
         // A missing file is reported with the file that requires it, once that is loaded.
-        if let Some(source) = read(directory, &path).map_err(local)? {
+        if let Some(source) = read(directory, &path).map_err(|failure| failure.message)? {
             modules.push(LuaModule { path, source });
         }
     }
@@ -141,8 +143,4 @@ fn may_be_required(path: &str) -> bool {
     let (folders, name) = path.rsplit_once('/').unwrap_or(("", path));
     let is_package = folders.split('/').any(|folder| folder == "node_modules");
     !path.starts_with("schemas/") && !is_package && !is_test(name)
-}
-
-fn local(failure: Failure) -> CommandError {
-    CommandError::local(failure.message)
 }

@@ -58,8 +58,8 @@ pub(crate) fn migrations_folder(
     role: FolderRole,
 ) -> Result<SqlPutSchemaRequest, CommandError> {
     let files = folder_files(folder)?;
-    let contents = MigrationFolder::read(&files, role)
-        .map_err(|failure| CommandError::local(at(folder, failure.message)))?;
+    let contents =
+        MigrationFolder::read(&files, role).map_err(|failure| at(folder, failure.message))?;
 
     for path in &contents.ignored {
         let note = format!(
@@ -162,7 +162,7 @@ fn entries(
     directory: &Path,
     is_wanted: impl Fn(&Path) -> bool,
 ) -> Result<Vec<PathBuf>, CommandError> {
-    let failed = |error: std::io::Error| CommandError::local(at(directory, error));
+    let failed = |error: std::io::Error| at(directory, error);
 
     let mut paths = Vec::new();
     for entry in std::fs::read_dir(directory).map_err(failed)? {
@@ -175,6 +175,5 @@ fn entries(
 }
 
 pub(crate) fn text(path: &Path) -> Result<String, CommandError> {
-    std::fs::read_to_string(path)
-        .map_err(|error| CommandError::local(format!("{}: {error}", path.display())))
+    std::fs::read_to_string(path).map_err(|error| CommandError::local(at(path, error)))
 }

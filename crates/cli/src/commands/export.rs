@@ -23,13 +23,12 @@ use serde::Serialize;
 
 use super::export_pause::ExportPause;
 use crate::arguments::Global;
-use crate::collection_dump;
 use crate::export_format::{FORMAT, Line, Migration, MigrationFormat, Part, Pin, Text};
 use crate::exported_database::{ExportedDatabase, WithdrawnVersions};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
-use crate::output;
 use crate::timer_line::TimerLine;
+use crate::{collection_dump, output};
 
 const DATABASES_AT_ONCE: usize = 4;
 const KEYS_AT_ONCE: usize = 8;
@@ -460,9 +459,7 @@ async fn key_lines(
     let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command, None).await?);
     let dump = collection_dump::dump(&pair.key, pair.value_type().name(), ask)
         .await
-        .map_err(|error| {
-            CommandError::local(format!("key {}: {error}", output::cell(&pair.key)))
-        })?;
+        .map_err(|error| format!("key {}: {error}", output::cell(&pair.key)))?;
 
     let commands = dump
         .into_iter()

@@ -49,9 +49,7 @@ impl ExportPause {
     /// Lets the timers and messages run again. Fails unless they were paused all the time.
     pub(super) async fn end(self) -> Result<(), CommandError> {
         drop(self.stop);
-        self.renewing
-            .await
-            .map_err(|error| CommandError::local(error.to_string()))?
+        self.renewing.await.map_err(|error| error.to_string())?
     }
 }
 

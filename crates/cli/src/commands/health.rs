@@ -49,7 +49,7 @@ fn local_addresses(global: &Global) -> Result<Vec<String>, CommandError> {
     let target = global.target()?;
 
     let mut addresses = Vec::new();
-    for dev in DevConnection::all().map_err(CommandError::local)? {
+    for dev in DevConnection::all()? {
         let cluster = dev.cluster;
         for (endpoint, address) in cluster.endpoints.iter().zip(cluster.http_addresses) {
             if target.endpoints.contains(endpoint) {

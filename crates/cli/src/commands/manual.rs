@@ -8,7 +8,7 @@ use clap::CommandFactory as _;
 use clap_complete::Shell;
 
 use crate::arguments::Cli;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::Outcome;
 use crate::server::Server;
 use crate::{help, output};
 
@@ -32,6 +32,6 @@ pub(super) fn completions(shell: Shell) -> Outcome {
 pub(super) fn pages(directory: &Path) -> Outcome {
     let written = std::fs::create_dir_all(directory)
         .and_then(|()| clap_mangen::generate_to(help::with_examples(), directory));
-    written.map_err(|error| CommandError::local(output::at(directory, error)))?;
+    written.map_err(|error| output::at(directory, error))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -82,7 +82,7 @@ fn run_file(
     options: TestOptions<'_>,
     print: &mut dyn FnMut(String) -> std::io::Result<()>,
 ) -> Result<FileReport, CommandError> {
-    let source = std::fs::read(path).map_err(|error| CommandError::local(at(path, error)))?;
+    let source = std::fs::read(path).map_err(|error| at(path, error))?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let test_file = TestFile {
         name: &name,
@@ -133,7 +133,7 @@ fn settings(test_file: &Path, seed: u64) -> Result<TestSettings, CommandError> {
         Manifest::read(LibraryDirectory::of_file(test_file).path())?
     {
         let defined = test_roles(&project.roles, &project.library_roles);
-        roles = Some(defined.map_err(|failure| CommandError::local(failure.message))?);
+        roles = Some(defined.map_err(|failure| failure.message)?);
     }
 
     Ok(TestSettings {

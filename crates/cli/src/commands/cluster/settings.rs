@@ -46,7 +46,7 @@ pub(in crate::commands) async fn current(client: &Client) -> Result<ClusterSetti
 }
 
 async fn print_one(client: &Client, name: &str, format: Format) -> Result<(), CommandError> {
-    let setting = find(name).map_err(|failure| CommandError::local(failure.message))?;
+    let setting = find(name).map_err(|failure| failure.message)?;
     let settings = current(client).await?;
 
     let value = value(&settings, setting);

@@ -15,7 +15,7 @@ use tempfile::NamedTempFile;
 use super::nodes::{Answers, Nodes};
 use crate::arguments::{Format, Global};
 use crate::commands::cluster::settings;
-use crate::failure::{CommandError, Outcome, success_if};
+use crate::failure::{Outcome, success_if};
 use crate::output;
 
 /// The directory in the archive that has all files.
@@ -38,7 +38,7 @@ pub(super) async fn run(global: &Global, file: Option<PathBuf>) -> Outcome {
     let bundle = Bundle::new(nodes.ask_each(ask).await?, now_ms);
     bundle
         .write(&path)
-        .map_err(|error| CommandError::local(output::at(&path, error)))?;
+        .map_err(|error| output::at(&path, error))?;
 
     let name = path.display().to_string();
     match global.output {

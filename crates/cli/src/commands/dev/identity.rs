@@ -80,12 +80,7 @@ fn key_pair(data_dir: &Path) -> io::Result<Ed25519KeyPair> {
 pub(super) fn print_token(arguments: &DevTokenArgs, format: Format) -> Outcome {
     let data_dir = match &arguments.data_dir {
         Some(data_dir) => data_dir.clone(),
-        None => {
-            find_dev(None)
-                .map_err(CommandError::local)?
-                .cluster
-                .data_dir
-        }
+        None => find_dev(None)?.cluster.data_dir,
     };
     if !public_keys(&data_dir).exists() {
         let problem = "has no cluster that accepts development tokens; start `cirrus dev` without \
@@ -103,7 +98,7 @@ pub(super) fn print_token(arguments: &DevTokenArgs, format: Format) -> Outcome {
 
 fn claims(arguments: &DevTokenArgs) -> Result<Value, CommandError> {
     let further: Map<String, Value> = serde_json::from_str(&arguments.claims)
-        .map_err(|error| CommandError::local(format!("--claims must be a JSON object: {error}")))?;
+        .map_err(|error| format!("--claims must be a JSON object: {error}"))?;
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();

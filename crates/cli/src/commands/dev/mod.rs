@@ -82,10 +82,10 @@ pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: For
     let credentials = prepare_security(&mut arguments)?;
     let plans = plan_nodes(&arguments)?;
     identity::prepare(&arguments.data_dir)
-        .map_err(|error| CommandError::local(output::at(&arguments.data_dir, error)))?;
+        .map_err(|error| output::at(&arguments.data_dir, error))?;
     if is_new {
         ignore_in_git(&arguments.data_dir)
-            .map_err(|error| CommandError::local(output::at(&arguments.data_dir, error)))?;
+            .map_err(|error| output::at(&arguments.data_dir, error))?;
     }
 
     let terminal = Terminal::start(std::io::stderr())?;
@@ -93,7 +93,7 @@ pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: For
     let mut processes = Processes::new()?;
     let mut pids = Vec::new();
     for plan in &plans {
-        let pid = processes.start(plan).map_err(CommandError::local)?;
+        let pid = processes.start(plan)?;
         pids.push(pid);
     }
 
@@ -381,10 +381,7 @@ fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     for plan in plans {
         for address in plan.addresses() {
             TcpListener::bind(address).map_err(|error| {
-                CommandError::local(format!(
-                    "node {} cannot listen on {address}: {error}",
-                    plan.node_id
-                ))
+                format!("node {} cannot listen on {address}: {error}", plan.node_id)
             })?;
         }
     }

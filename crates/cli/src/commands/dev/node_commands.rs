@@ -26,11 +26,11 @@ pub(super) async fn start(
     ready_timeout: Duration,
     format: Format,
 ) -> Outcome {
-    let dev = find_dev(data_dir).map_err(CommandError::local)?;
+    let dev = find_dev(data_dir)?;
     let cluster = dev.cluster.clone();
     // The outer error is a failure of the socket. The inner one says why the node did not start.
     let started = dev.request(NodeRequest::Start(node_id))?;
-    let (pid, log) = started.map_err(CommandError::local)?;
+    let (pid, log) = started?;
 
     let deadline = Instant::now() + ready_timeout;
     while let Err(problem) = check_ready(&cluster, node_id).await {
@@ -51,8 +51,8 @@ pub(super) async fn start(
 /// Has a node stopped or killed, and waits until its process has ended.
 pub(super) async fn stop(request: NodeRequest, data_dir: Option<&Path>, format: Format) -> Outcome {
     let node_id = request.node_id();
-    let dev = find_dev(data_dir).map_err(CommandError::local)?;
-    let (pid, log) = dev.request(request)?.map_err(CommandError::local)?;
+    let dev = find_dev(data_dir)?;
+    let (pid, log) = dev.request(request)??;
 
     let deadline = Instant::now() + STOP_TIMEOUT;
     while !has_ended(pid) {

@@ -60,7 +60,7 @@ pub(super) fn check_each<T: Content>(
     for (number, content) in entries {
         match check(&content) {
             Ok(()) => stored.stored += 1,
-            Err(failure) => stored.refuse(number, &content, ClientError::from(failure)),
+            Err(failure) => stored.refuse(number, &content, failure),
         }
     }
     stored

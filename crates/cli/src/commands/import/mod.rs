@@ -60,7 +60,7 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
             import_keys(global, &file, open, lightcloud, keys).await
         }
         ImportCommand::Json { file, keys } => {
-            let source = JsonLines::open(&file).map_err(CommandError::local)?;
+            let source = JsonLines::open(&file)?;
             import_json(global, source, keys).await
         }
         ImportCommand::Redis { keys, .. } if keys.options.skip > 0 => Err(CommandError::local(
@@ -68,8 +68,8 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
              the import from the start",
         )),
         ImportCommand::Redis { url, user, keys } => {
-            let source = redis::Redis::open(&url, user.as_deref())
-                .map_err(|error| CommandError::local(format!("{error:#}")))?;
+            let source =
+                redis::Redis::open(&url, user.as_deref()).map_err(|error| format!("{error:#}"))?;
             store_items(global, source, keys).await
         }
         ImportCommand::TokyoCabinet {
@@ -85,10 +85,8 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
             last_migration,
             options,
         } => {
-            let pattern =
-                PathPattern::parse(&pattern, dbname, dbfile).map_err(CommandError::local)?;
-            let source = DatabaseFiles::open(&directory, pattern, last_migration)
-                .map_err(CommandError::local)?;
+            let pattern = PathPattern::parse(&pattern, dbname, dbfile)?;
+            let source = DatabaseFiles::open(&directory, pattern, last_migration)?;
             store_databases(global, source, options).await
         }
     }
@@ -119,12 +117,12 @@ async fn import_keys<S: Source<Content = Pair>>(
              still have keys that LightCloud has deleted (docs/migrating/from-lightcloud.md)",
         ));
     }
-    let source = open(file).map_err(CommandError::local)?;
+    let source = open(file)?;
     if options.lookup.is_empty() {
         return store_keys(global, source, keys).await;
     }
 
-    let source = LiveKeys::new(source, &options.lookup, open).map_err(CommandError::local)?;
+    let source = LiveKeys::new(source, &options.lookup, open)?;
     if options.lightcloud {
         store_keys(global, LightCloud::new(source), keys).await
     } else {

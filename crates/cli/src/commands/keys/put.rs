@@ -6,9 +6,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
+use cirrus_client::Failure;
 use cirrus_client::raw::previous_value;
 use cirrus_client::v1::{GetResponse, PutRequest, WriteCondition, write_condition};
-use cirrus_client::{ClientError, Failure};
 use cirrus_proto::json_object;
 
 use super::get::{answer_object, print_previous};
@@ -53,7 +53,7 @@ pub(crate) async fn run(global: &Global, arguments: PutArgs) -> Outcome {
 
 /// Creates the error for a write whose condition did not hold.
 pub(super) fn condition_failed(found_version: u64) -> CommandError {
-    CommandError::from(ClientError::from(Failure::condition_failed(found_version))).into_answer()
+    CommandError::from(Failure::condition_failed(found_version)).into_answer()
 }
 
 /// Returns the value for an argument. `-` stands for standard input, `@FILE` for the contents of a

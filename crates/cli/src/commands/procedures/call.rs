@@ -192,7 +192,7 @@ pub(super) async fn call_arguments(
     if parsed.iter().any(JsonArgument::needs_declaration) {
         declaration = declaration_of(global, procedure).await?;
     }
-    let values = resolve_arguments(parsed, declaration.as_ref()).map_err(CommandError::local)?;
+    let values = resolve_arguments(parsed, declaration.as_ref())?;
     Ok((Vec::new(), values))
 }
 
@@ -200,8 +200,7 @@ pub(super) async fn call_arguments(
 fn parse_json(arguments: impl Iterator<Item = Bytes>) -> Result<Vec<JsonArgument>, CommandError> {
     let mut values = Vec::new();
     for (index, argument) in arguments.enumerate() {
-        let invalid =
-            |problem: String| CommandError::local(format!("argument {}: {problem}", index + 1));
+        let invalid = |problem: String| format!("argument {}: {problem}", index + 1);
         let value = match json_arguments::parse(&argument).map_err(invalid)? {
             Some(json) => JsonArgument::parse(&json).map_err(invalid)?,
             None => JsonArgument::Value(argument.into()),

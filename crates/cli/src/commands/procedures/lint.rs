@@ -51,8 +51,7 @@ pub(super) fn read(file: &Path) -> Result<NamedSource, CommandError> {
         );
         return Err(CommandError::local(problem));
     };
-    let source =
-        std::fs::read(file).map_err(|error| CommandError::local(output::at(file, error)))?;
+    let source = std::fs::read(file).map_err(|error| output::at(file, error))?;
     Ok(NamedSource {
         name: name.to_owned(),
         source,

@@ -23,16 +23,16 @@ use cirrus_client::v1::{
     Library, LibraryActivation, LibraryLimits, LintWarning, ListLibrariesResponse, LuaModule,
     UploadLibraryRequest,
 };
-use cirrus_client::{ClientError, Failure, Reason};
+use cirrus_client::{Failure, Reason};
 use cirrus_lua_tools::shipped;
 use cirrus_proto::json::{ToJson, array, joined};
 use cirrus_proto::json_object;
+use lint::NamedSource;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, LibraryName, ProcedureCommand};
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::output;
-use lint::NamedSource;
 
 pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
     match command {
@@ -265,7 +265,7 @@ async fn delete(global: &Global, library: LibraryName) -> Outcome {
                 Reason::LibraryNotFound,
                 format!("there is no library {subject}"),
             );
-            return Err(CommandError::from(ClientError::from(failure)).into_answer());
+            return Err(CommandError::from(failure).into_answer());
         }
     }
     Ok(success_if(deleted))

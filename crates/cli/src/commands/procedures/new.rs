@@ -20,7 +20,7 @@ const TESTS: &str = include_str!("new/library_test.lua");
 const NAME: &str = "LIBRARY";
 
 pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
-    check_library_name(name).map_err(|failure| CommandError::local(failure.message))?;
+    check_library_name(name).map_err(|failure| failure.message)?;
     if is_test(name) {
         return Err(CommandError::local(format!(
             "{name}.lua would be a test file, not a library; choose another name that is not test \
@@ -28,8 +28,7 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
         )));
     }
 
-    std::fs::create_dir_all(directory)
-        .map_err(|error| CommandError::local(at(directory, error)))?;
+    std::fs::create_dir_all(directory).map_err(|error| at(directory, error))?;
     let library = directory.join(format!("{name}.lua"));
     let tests = directory.join(format!("{name}_test.lua"));
 
@@ -79,12 +78,13 @@ pub(crate) fn write_new(file: &Path, text: &str) -> Result<(), CommandError> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
     use cirrus_lua_tools::Linker;
     use cirrus_lua_tools::testing::{TestFile, TestSettings, run_tests};
+
+    use super::*;
 
     #[test]
     fn what_is_written_passes_its_tests() {

@@ -8,7 +8,7 @@ use cirrus_lua_tools::{Linker, TYPES, TypedLibrary, testing, typescript_types};
 use cirrus_proto::limits::Limits;
 
 use super::lint;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::Outcome;
 use crate::library_directory::LibraryDirectory;
 use crate::output;
 use crate::project_sources::ProjectSources;
@@ -42,7 +42,7 @@ pub(super) fn typescript(paths: &[PathBuf]) -> Outcome {
 
         let linker = Linker::new(&sources, &Limits::DEFAULT);
         for name in names {
-            let refused = |failure| CommandError::local(format!("{}: {failure}", path.display()));
+            let refused = |failure| output::at(path, failure);
             libraries.push(linker.find(&name, None).map_err(refused)?);
         }
     }

@@ -52,8 +52,7 @@ pub(super) fn run(format: Format, directory: &Path, name: Option<String>) -> Out
         Some(name) => name,
         None => name_of(directory)?,
     };
-    check_name(&name)
-        .map_err(|problem| CommandError::local(format!("{problem}; choose another with --name")))?;
+    check_name(&name).map_err(|problem| format!("{problem}; choose another with --name"))?;
 
     let files = TEMPLATES.map(|template| template.path.replace(PLACEHOLDER, &name));
     for file in &files {
@@ -123,7 +122,7 @@ fn set_up_editor(directory: &Path) -> Result<Vec<String>, CommandError> {
 /// Writes a new file, and creates its folder if that is missing.
 fn write_with_folder(file: &Path, text: &str) -> Result<(), CommandError> {
     if let Some(folder) = file.parent() {
-        std::fs::create_dir_all(folder).map_err(|error| CommandError::local(at(folder, error)))?;
+        std::fs::create_dir_all(folder).map_err(|error| at(folder, error))?;
     }
     write_new(file, text)
 }

@@ -128,7 +128,7 @@ fn has_key(directory: &Path, id: &str) -> Result<bool, CommandError> {
     match std::fs::read_to_string(&path) {
         Ok(text) => Ok(from_hex(text.trim()).is_some_and(|key| key.len() == KEY_BYTES)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(CommandError::local(format!("{}: {error}", path.display()))),
+        Err(error) => Err(CommandError::local(output::at(&path, error))),
     }
 }
 

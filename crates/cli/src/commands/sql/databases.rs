@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::{Consistency, Format, Global};
 use crate::exported_database::ExportedDatabase;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::Outcome;
 use crate::output::{self, cell, time};
 use crate::sqlite_file;
 
@@ -196,8 +196,8 @@ pub(super) async fn export(
         }
     };
 
-    sqlite_file::check_no_log(path).map_err(CommandError::local)?;
-    write_new_file(path, &file).map_err(|error| CommandError::local(output::at(path, error)))?;
+    sqlite_file::check_no_log(path)?;
+    write_new_file(path, &file).map_err(|error| output::at(path, error))?;
 
     match global.output {
         Format::Json => output::json(&json!({
@@ -231,7 +231,7 @@ pub(super) async fn import(
     path: &Path,
     last_migration: Option<u64>,
 ) -> Outcome {
-    let file = sqlite_file::read(path, FILE_BYTES_MAX).map_err(CommandError::local)?;
+    let file = sqlite_file::read(path, FILE_BYTES_MAX)?;
     let client = global.client().await?;
     let admin = client.admin();
     let answer = match last_migration {

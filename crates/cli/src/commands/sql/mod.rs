@@ -22,7 +22,7 @@ use cirrus_client::v1::{
 };
 
 use crate::arguments::{Global, QueryArguments, SqlCommand};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::Outcome;
 
 pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
     match command {
@@ -74,7 +74,7 @@ async fn execute(global: &Global, database: SqlDatabase, statements: Vec<SqlStat
 
 /// Queries one database: whenever it changes, at a past moment, or once now.
 async fn query(global: &Global, arguments: QueryArguments) -> Outcome {
-    let database = Some(arguments.database().map_err(CommandError::local)?);
+    let database = Some(arguments.database()?);
     let statements = parameters::bind(arguments.statements, arguments.parameters)?;
 
     if arguments.watch {

@@ -34,9 +34,7 @@ pub(super) fn bind(
         } else {
             text_cell(parameter)
         };
-        let cell = converted.map_err(|problem| {
-            CommandError::local(format!("parameter {}: {problem}", index + 1))
-        })?;
+        let cell = converted.map_err(|problem| format!("parameter {}: {problem}", index + 1))?;
         statement.parameters.push(cell);
     }
     Ok(statements)

@@ -97,8 +97,8 @@ async fn run_script(mut shell: Shell) -> Outcome {
     let mut line_number = 0_u64;
     while let Some(read) = shell.wait_for(lines.recv()).await {
         line_number += 1;
-        let line = String::from_utf8(read?)
-            .map_err(|_| CommandError::local(format!("line {line_number} is not UTF-8")))?;
+        let line =
+            String::from_utf8(read?).map_err(|_| format!("line {line_number} is not UTF-8"))?;
         shell.take_line(&line).await?;
         if shell.ended {
             break;
