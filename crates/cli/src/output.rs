@@ -9,7 +9,7 @@ use bytes::Bytes;
 pub(crate) use cirrus_client::json::insert_bytes;
 use cirrus_client::v1::SqlDatabase;
 pub(crate) use cirrus_proto::{size, time, time_with_ms};
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::{ContentArrangement, Row, Table, presets};
 use serde_json::Value;
 
 use crate::arguments::Format;
@@ -90,6 +90,22 @@ pub(crate) fn table_text(table: &Table) -> String {
         lines.push(unpadded.trim_end().to_owned());
     }
     lines.join("\n")
+}
+
+/// Formats rows below a header, like [`table_text`].
+pub(crate) fn rows_text(
+    header: impl IntoIterator<Item = &'static str>,
+    rows: impl IntoIterator<Item = impl Into<Row>>,
+) -> String {
+    table_text(table(header).add_rows(rows))
+}
+
+/// Formats a number for a table cell. 0 means that there is none, and becomes `word`.
+pub(crate) fn number_or(number: impl Into<u64>, word: &str) -> String {
+    match number.into() {
+        0 => word.to_owned(),
+        number => number.to_string(),
+    }
 }
 
 /// Writes an explanation to standard error, since standard output must contain only the result.

@@ -14,6 +14,7 @@ use cirrus_proto::json::{array, null_if_unset};
 use cirrus_proto::{counted, json_object};
 use serde_json::{Value, json};
 
+use super::status::node_ids;
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, shell_cell, time_with_ms};
@@ -143,22 +144,18 @@ fn print(answer: &RecoverResponse, mode: Mode) -> std::io::Result<()> {
         };
     }
 
-    let mut table = output::table([
+    let header = [
         "SHARD",
         "SURVIVES ON NODE",
         "ITS LAST CHANGE",
         "THE ARCHIVE HAS MORE",
-    ]);
-    table.add_rows(answer.shards.iter().map(|shard| row(shard, answer)));
-    output::print_table(&table)?;
+    ];
+    let rows = answer.shards.iter().map(|shard| row(shard, answer));
+    output::line(output::rows_text(header, rows))?;
     output::line(format!("\n{}", conclusion(answer, mode)))
 }
 
 fn row(shard: &ShardRecovery, answer: &RecoverResponse) -> [String; 4] {
-    let survivor = match shard.node_id {
-        0 => "none".to_owned(),
-        node_id => node_id.to_string(),
-    };
     let last_change = match shard.last_change_at_ms {
         0 => "none".to_owned(),
         at_ms => time_with_ms(at_ms),
@@ -173,20 +170,10 @@ fn row(shard: &ShardRecovery, answer: &RecoverResponse) -> [String; 4] {
 
     [
         shard.shard_id.to_string(),
-        survivor,
+        output::number_or(shard.node_id, "none"),
         last_change,
         archive_has_more.to_owned(),
     ]
-}
-
-/// Returns the ids of the lost nodes, separated by commas.
-fn lost_nodes(answer: &RecoverResponse) -> String {
-    answer
-        .lost_node_ids
-        .iter()
-        .map(u64::to_string)
-        .collect::<Vec<_>>()
-        .join(",")
 }
 
 /// Returns the command line that recovers the cluster from its surviving nodes.
@@ -194,7 +181,7 @@ fn recovery_command(answer: &RecoverResponse) -> String {
     if answer.lost_node_ids.is_empty() {
         return "cirrus recover --accept-data-loss".to_owned();
     }
-    let lost_nodes = lost_nodes(answer);
+    let lost_nodes = node_ids(&answer.lost_node_ids);
     format!("cirrus recover --lost {lost_nodes} --accept-data-loss")
 }
 
@@ -292,7 +279,7 @@ fn advice_after_recovery(answer: &RecoverResponse) -> Vec<String> {
     let node_list = if answer.lost_node_ids.is_empty() {
         String::new()
     } else {
-        format!(" ({})", lost_nodes(answer))
+        format!(" ({})", node_ids(&answer.lost_node_ids))
     };
     lines.push(format!(
         "The lost nodes{node_list} are removed permanently: never start them again. Add new nodes \

@@ -86,9 +86,8 @@ fn print(format: Format, status: &StatusResponse) -> io::Result<()> {
     }
 
     output::line(headline(status))?;
-    print_nodes(&status.nodes)?;
-    output::line("")?;
-    print_shards(&status.shards)?;
+    output::line(nodes_table(&status.nodes) + "\n")?;
+    output::line(shards_table(&status.shards))?;
     print_contention(&status.shards)?;
     print_notes(&status.notes)?;
     print_findings(status)
@@ -108,8 +107,8 @@ fn headline(status: &StatusResponse) -> String {
     }
 }
 
-fn print_nodes(nodes: &[NodeStatus]) -> io::Result<()> {
-    let mut table = output::table([
+fn nodes_table(nodes: &[NodeStatus]) -> String {
+    let header = [
         "NODE",
         "ADDRESS",
         "HTTP",
@@ -123,17 +122,15 @@ fn print_nodes(nodes: &[NodeStatus]) -> io::Result<()> {
         "DATA",
         "FREE",
         "CLOCK",
-    ]);
-    table.add_rows(nodes.iter().map(node_row));
-    output::print_table(&table)
+    ];
+    output::rows_text(header, nodes.iter().map(node_row))
 }
 
-fn print_shards(shards: &[ShardStatus]) -> io::Result<()> {
-    let mut table = output::table([
+fn shards_table(shards: &[ShardStatus]) -> String {
+    let header = [
         "SHARD", "SLOTS", "LEADER", "TERM", "VOTERS", "LEARNERS", "ROLE", "APPLIED", "LAST", "DATA",
-    ]);
-    table.add_rows(shards.iter().map(shard_row));
-    output::print_table(&table)
+    ];
+    output::rows_text(header, shards.iter().map(shard_row))
 }
 
 /// Prints the shards that have locks or hot users, if there are any.
@@ -143,10 +140,9 @@ fn print_contention(shards: &[ShardStatus]) -> io::Result<()> {
         return Ok(());
     }
 
-    let mut table = output::table(["SHARD", "LOCKS", "OLDEST", "HOT USERS (WAITS)"]);
-    table.add_rows(rows);
+    let header = ["SHARD", "LOCKS", "OLDEST", "HOT USERS (WAITS)"];
     output::line("")?;
-    output::print_table(&table)
+    output::line(output::rows_text(header, rows))
 }
 
 fn print_notes(notes: &[String]) -> io::Result<()> {
@@ -254,8 +250,7 @@ fn shard_row(shard: &ShardStatus) -> [String; 10] {
     };
     let leader = match shard.leader_node_id {
         0 if shard.electing => "electing".to_owned(),
-        0 => "none".to_owned(),
-        node_id => node_id.to_string(),
+        node_id => output::number_or(node_id, "none"),
     };
     let role = match shard.role.as_str() {
         "none" => "-",

@@ -142,15 +142,11 @@ async fn locate(global: &Global, key: &[u8]) -> Outcome {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let leader = match shard.leader_node_id {
-        0 => "none".to_owned(),
-        node_id => node_id.to_string(),
-    };
     let mut table = output::table(["SLOT", "SHARD", "LEADER", "VOTERS"]);
     table.add_row([
         slot.to_string(),
         shard.shard_id.to_string(),
-        leader,
+        output::number_or(shard.leader_node_id, "none"),
         status::node_ids(&shard.voters),
     ]);
     output::print_table(&table)?;

@@ -284,16 +284,12 @@ pub(in crate::commands) fn remaining(plan: &Plan) -> String {
 
 pub(super) fn print(plan: &Plan) -> io::Result<()> {
     if !plan.splits.is_empty() {
-        let mut table = output::table(["SHARD", "NEW SHARD", "ITS SLOTS", "STATE", "REASON"]);
-        table.add_rows(plan.splits.iter().map(split_row));
-        output::print_table(&table)?;
-        output::line("")?;
+        let header = ["SHARD", "NEW SHARD", "ITS SLOTS", "STATE", "REASON"];
+        output::line(output::rows_text(header, plan.splits.iter().map(split_row)) + "\n")?;
     }
     if !plan.moves.is_empty() {
-        let mut table = output::table(["SHARD", "FROM", "TO", "DATA", "STATE", "REASON"]);
-        table.add_rows(plan.moves.iter().map(move_row));
-        output::print_table(&table)?;
-        output::line("")?;
+        let header = ["SHARD", "FROM", "TO", "DATA", "STATE", "REASON"];
+        output::line(output::rows_text(header, plan.moves.iter().map(move_row)) + "\n")?;
     }
 
     if plan.moves.is_empty() && plan.splits.is_empty() {
@@ -329,21 +325,13 @@ fn move_row(step: &Move) -> [String; 6] {
     let state = if step.running { "running" } else { "planned" };
     [
         step.shard_id.to_string(),
-        node_cell(step.from_node_id),
-        node_cell(step.to_node_id),
+        // If a shard only gains or loses a replica, the other end is node 0.
+        output::number_or(step.from_node_id, "-"),
+        output::number_or(step.to_node_id, "-"),
         output::size(step.bytes),
         state.to_owned(),
         output::on_one_line(&step.reason),
     ]
-}
-
-/// Formats one end of a move. If a shard only gains or loses a replica, the other end is node 0.
-fn node_cell(node_id: u64) -> String {
-    if node_id == 0 {
-        "-".to_owned()
-    } else {
-        node_id.to_string()
-    }
 }
 
 #[cfg(test)]

@@ -120,9 +120,8 @@ fn print_history(versions: &[ClusterSettings], format: Format) -> io::Result<()>
         return output::json(&json!({ "versions": array(versions, object) }));
     }
 
-    let mut table = output::table(["VERSION", "CHANGED", "VALUES"]);
-    table.add_rows(versions.iter().map(history_row));
-    output::print_table(&table)
+    let rows = versions.iter().map(history_row);
+    output::line(output::rows_text(["VERSION", "CHANGED", "VALUES"], rows))
 }
 
 fn history_row(settings: &ClusterSettings) -> [String; 3] {

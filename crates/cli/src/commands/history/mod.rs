@@ -120,7 +120,7 @@ fn print_rows(mut rows: Vec<Vec<String>>) -> io::Result<()> {
             cells.remove(TRANSACTION_COLUMN);
         }
     }
-    output::print_table(output::table(header).add_rows(rows))
+    output::line(output::rows_text(header, rows))
 }
 
 /// Calls `found` for each change from `since_ms` until now. If the history begins after `since_ms`,

@@ -95,22 +95,15 @@ async fn print_tables(
             None => break Ok(ExitCode::SUCCESS),
         }
         if rows.len() == TABLE_ROWS {
-            print_rows(&header, std::mem::take(&mut rows))?;
-            header.clear();
+            output::line(output::rows_text(header.drain(..), rows.drain(..)))?;
         }
     };
 
     // The pairs that have arrived are printed even if the scan has failed.
     if !rows.is_empty() {
-        print_rows(&header, rows)?;
+        output::line(output::rows_text(header, rows))?;
     }
     outcome
-}
-
-fn print_rows(header: &[&'static str], rows: Vec<Vec<String>>) -> io::Result<()> {
-    let mut table = output::table(header.iter().copied());
-    table.add_rows(rows);
-    output::print_table(&table)
 }
 
 /// Returns the cells for a pair. For a collection, the type takes the place of the value.

@@ -200,16 +200,12 @@ async fn list(global: &Global) -> Outcome {
 
 fn row(library: &Library, limits: &LibraryLimits) -> [String; 6] {
     // 0 means that there is no limit.
-    let limit_cell = |limit: u32| match limit {
-        0 => "-".to_owned(),
-        _ => limit.to_string(),
-    };
     [
         library.name.clone(),
         library.version.to_string(),
         library.source_bytes.to_string(),
-        limit_cell(limits.concurrency),
-        limit_cell(limits.cpu_percent),
+        output::number_or(limits.concurrency, "-"),
+        output::number_or(limits.cpu_percent, "-"),
         library.functions.join(" "),
     ]
 }

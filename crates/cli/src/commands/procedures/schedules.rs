@@ -96,11 +96,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
                 "SKIPPED",
                 "LAST",
             ];
-            let mut table = output::table(header);
-            for status in answer.schedules {
-                table.add_row(row(&status));
-            }
-            output::print_table(&table)?;
+            output::line(output::rows_text(header, answer.schedules.iter().map(row)))?;
             for shard_id in answer.unreachable_shard_ids {
                 output::explain(format!("shard {shard_id} does not answer"));
             }

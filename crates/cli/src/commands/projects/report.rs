@@ -128,18 +128,13 @@ pub(crate) fn problem_text(problem: &ReleaseProblem) -> String {
 }
 
 fn print_plan(plan: &ReleasePlan) -> io::Result<()> {
-    let version = |number| match number {
-        0 => "-".to_owned(),
-        number => format!("{number}"),
-    };
-
     let mut table = output::table(["KIND", "NAME", "BEFORE", "AFTER", "CHANGE"]);
     for change in &plan.changes {
         table.add_row([
             change.kind().name().to_owned(),
             output::on_one_line(&change.name),
-            version(change.version_before),
-            version(change.version_after),
+            output::number_or(change.version_before, "-"),
+            output::number_or(change.version_after, "-"),
             change_text(change),
         ]);
     }

@@ -186,10 +186,10 @@ async fn renew_own(global: &Global) -> Result<(), CommandError> {
 
 /// Prints the nodes' certificates. The exit status is 1 if a node has a problem.
 fn print_status(global: &Global, status: &GetSecurityStatusResponse) -> Outcome {
-    let mut table = output::table(["NODE", "AUTHORITY", "EXPIRES", "PROBLEM"]);
-    table.add_rows(status.nodes.iter().map(node_row));
+    let header = ["NODE", "AUTHORITY", "EXPIRES", "PROBLEM"];
+    let table = output::rows_text(header, status.nodes.iter().map(node_row));
     let summary = authority_summary(status);
-    let text = format!("{}\n\n{summary}", output::table_text(&table));
+    let text = format!("{table}\n\n{summary}");
 
     let object = json_object!(status {
         authority,
@@ -225,11 +225,8 @@ fn node_row(node: &NodeSecurity) -> [String; 4] {
         return [node_id, "-".to_owned(), "-".to_owned(), problem];
     }
 
-    let authority = match node.authority {
-        // None of the cluster's authorities has signed the certificate.
-        0 => "your own".to_owned(),
-        number => number.to_string(),
-    };
+    // With 0, none of the cluster's authorities has signed the certificate.
+    let authority = output::number_or(node.authority, "your own");
     let expires = time(node.certificate_expires_at_ms);
     [node_id, authority, expires, problem]
 }

@@ -177,9 +177,8 @@ fn print_status(
 }
 
 fn status_text(status: &GetSecurityStatusResponse, advice: Option<&str>) -> String {
-    let mut table = output::table(["NODE", "KEY RING", "VERSION", "CLUSTER KEY", "PROBLEM"]);
-    table.add_rows(status.nodes.iter().map(node_row));
-    let mut text = output::table_text(&table);
+    let header = ["NODE", "KEY RING", "VERSION", "CLUSTER KEY", "PROBLEM"];
+    let mut text = output::rows_text(header, status.nodes.iter().map(node_row));
 
     let version = status.key_ring_version;
     if version == 0 {

@@ -67,10 +67,10 @@ async fn list_quotas(global: &Global) -> Outcome {
     let client = global.client().await?;
     let quotas = client.admin().get_access(GetAccessRequest {}).await?.quotas;
 
-    let mut table = output::table(["USER", "STORED", "REQUESTS/S", "CPU %"]);
-    table.add_rows(quotas.iter().map(quota_row));
+    let header = ["USER", "STORED", "REQUESTS/S", "CPU %"];
+    let text = output::rows_text(header, quotas.iter().map(quota_row));
     let object = json!({ "quotas": quotas.to_json() });
-    output::conclude(global.output, &output::table_text(&table), &object)
+    output::conclude(global.output, &text, &object)
 }
 
 fn quota_row(quota: &Quota) -> [String; 4] {
@@ -98,9 +98,8 @@ pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
     let client = global.patient_client().await?;
     let answer = client.admin().get_usage(request).await?;
 
-    let mut table = output::table(["USER", "STORED", "REQUESTS/S", "CPU %", "REFUSED/S"]);
-    table.add_rows(answer.users.iter().map(usage_row));
-    let mut text = output::table_text(&table);
+    let header = ["USER", "STORED", "REQUESTS/S", "CPU %", "REFUSED/S"];
+    let mut text = output::rows_text(header, answer.users.iter().map(usage_row));
     if !answer.unreachable_node_ids.is_empty() {
         text += &format!(
             "\n\nThe usage is incomplete, because these nodes did not answer: {:?}",

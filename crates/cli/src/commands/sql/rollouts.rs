@@ -194,7 +194,7 @@ fn print_trials(answer: &SqlTrySchemaResponse) -> std::io::Result<()> {
     }
     let failed = failures.len();
     if failed > 0 {
-        output::print_table(output::table(["WOULD FAIL", "MESSAGE"]).add_rows(failures))?;
+        output::line(output::rows_text(["WOULD FAIL", "MESSAGE"], failures))?;
     }
 
     output::line(format!(

@@ -392,9 +392,11 @@ fn print_status(dbname: &str, status: SqlSchemaStatusResponse) -> io::Result<()>
 
     if status.failed > 0 {
         let listed = status.failures.len() as u64;
-        let mut failures = output::table(["FAILED", "DBFILE", "STEP", "MESSAGE"]);
-        failures.add_rows(status.failures.into_iter().map(failure_row));
-        output::print_table(&failures)?;
+        let rows = status.failures.into_iter().map(failure_row);
+        output::line(output::rows_text(
+            ["FAILED", "DBFILE", "STEP", "MESSAGE"],
+            rows,
+        ))?;
         let databases = counted(status.failed, "database");
         output::explain(format!("{databases} could not be upgraded"));
         if listed < status.failed {

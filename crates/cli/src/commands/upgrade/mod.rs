@@ -63,11 +63,8 @@ async fn status(format: Format, client: &Client) -> Outcome {
     let level = reports.feature_level();
     let next_step = next_step(&reports);
 
-    let mut table = output::table(["NODE", "VERSION", "HIGHEST LEVEL"]);
-    for member in reports.members() {
-        table.add_row(row(&reports, member));
-    }
-    let table = output::table_text(&table);
+    let rows = reports.members().iter().map(|member| row(&reports, member));
+    let table = output::rows_text(["NODE", "VERSION", "HIGHEST LEVEL"], rows);
     let text = format!("{table}\nThe cluster is at feature level {level}. {next_step}");
 
     let object = json!({
