@@ -36,10 +36,8 @@ pub(super) async fn run(global: &Global, address: Option<String>, live: bool) ->
     let is_healthy = nodes.iter().all(|node| node.is_healthy);
     let reason = describe(&addresses, &nodes);
 
-    match global.output {
-        Format::Json => output::json(&json!({ "healthy": is_healthy, "reason": reason }))?,
-        Format::Table => output::line(output::on_one_line(&reason))?,
-    }
+    let object = json!({ "healthy": is_healthy, "reason": reason });
+    output::text_or_json(global.output, &output::on_one_line(&reason), &object)?;
     Ok(success_if(is_healthy))
 }
 

@@ -15,7 +15,7 @@ use cirrus_proto::{counted, json_object};
 use serde_json::{Value, json};
 
 use super::status::node_ids;
-use crate::arguments::{Format, Global};
+use crate::arguments::Global;
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, shell_cell, time_with_ms};
 
@@ -52,10 +52,7 @@ pub(super) async fn run(
     } else {
         Mode::Preview
     };
-    match global.output {
-        Format::Json => output::json(&object(&answer, mode))?,
-        Format::Table => print(&answer, mode)?,
-    }
+    output::text_or_json(global.output, &text(&answer, mode), &object(&answer, mode))?;
 
     // The status is 0 even with an incomplete list: a script must not take the cluster for down.
     let is_list_complete = answer.torn.as_ref().is_none_or(names_all_users);
@@ -83,10 +80,8 @@ pub(super) async fn list_torn(global: &Global, lost_since_ms: u64) -> Outcome {
     let mut torn = fetch_page(&client, first_page).await?;
     add_later_pages(&client, &mut torn).await;
 
-    match global.output {
-        Format::Json => output::json(&json!({ "torn": torn_object(&torn) }))?,
-        Format::Table => output::line(torn_lines(&torn).join("\n"))?,
-    }
+    let object = json!({ "torn": torn_object(&torn) });
+    output::text_or_json(global.output, &torn_lines(&torn).join("\n"), &object)?;
     Ok(success_if(names_all_users(&torn)))
 }
 
@@ -129,18 +124,18 @@ async fn add_later_pages(client: &Client, torn: &mut TornTransactions) {
     }
 }
 
-fn print(answer: &RecoverResponse, mode: Mode) -> std::io::Result<()> {
+fn text(answer: &RecoverResponse, mode: Mode) -> String {
     // The answer lists only the shards that have no majority.
     if answer.shards.is_empty() {
         if !answer.was_interrupted {
-            return output::line("Every shard has a quorum: there is nothing to recover.");
+            return "Every shard has a quorum: there is nothing to recover.".to_owned();
         }
         return match mode {
-            Mode::Preview => output::line(format!(
+            Mode::Preview => format!(
                 "A recovery was interrupted. To finish it: {}",
                 recovery_command(answer)
-            )),
-            Mode::Recovery => output::line(conclusion(answer, mode)),
+            ),
+            Mode::Recovery => conclusion(answer, mode),
         };
     }
 
@@ -151,8 +146,8 @@ fn print(answer: &RecoverResponse, mode: Mode) -> std::io::Result<()> {
         "THE ARCHIVE HAS MORE",
     ];
     let rows = answer.shards.iter().map(|shard| row(shard, answer));
-    output::line(output::rows_text(header, rows))?;
-    output::line(format!("\n{}", conclusion(answer, mode)))
+    let table = output::rows_text(header, rows);
+    format!("{table}\n\n{}", conclusion(answer, mode))
 }
 
 fn row(shard: &ShardRecovery, answer: &RecoverResponse) -> [String; 4] {

@@ -1,7 +1,6 @@
 //! `cirrus cluster init`: creates a cluster from nodes that wait for one.
 
 use std::cell::Cell;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use cirrus_client::v1::InitClusterRequest;
@@ -44,12 +43,13 @@ pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> O
     let cluster_id = retry_while(should_retry, report, attempt).await?;
 
     let created = was_created.get();
-    match global.output {
-        Format::Json => output::json(&json!({ "cluster_id": cluster_id, "created": created }))?,
-        Format::Table if created => output::line(format!("Created cluster {cluster_id}."))?,
-        Format::Table => output::line(format!("Cluster {cluster_id} exists already."))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = if created {
+        format!("Created cluster {cluster_id}.")
+    } else {
+        format!("Cluster {cluster_id} exists already.")
+    };
+    let object = json!({ "cluster_id": cluster_id, "created": created });
+    output::conclude(global.output, &text, &object)
 }
 
 /// Checks that a node is ready. All shards then have leaders, and the cluster has stored its

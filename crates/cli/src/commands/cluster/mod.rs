@@ -132,25 +132,20 @@ async fn locate(global: &Global, key: &[u8]) -> Outcome {
             )
         })?;
 
-    if global.output == Format::Json {
-        output::json(&json_object!(shard {
-            slot: u32::from(slot),
-            shard_id,
-            leader_node_id,
-            voters
-        }))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-
-    let mut table = output::table(["SLOT", "SHARD", "LEADER", "VOTERS"]);
-    table.add_row([
+    let row = [
         slot.to_string(),
         shard.shard_id.to_string(),
         output::number_or(shard.leader_node_id, "none"),
         status::node_ids(&shard.voters),
-    ]);
-    output::print_table(&table)?;
-    Ok(ExitCode::SUCCESS)
+    ];
+    let text = output::rows_text(["SLOT", "SHARD", "LEADER", "VOTERS"], [row]);
+    let object = json_object!(shard {
+        slot: u32::from(slot),
+        shard_id,
+        leader_node_id,
+        voters
+    });
+    output::conclude(global.output, &text, &object)
 }
 
 /// Prints the latest `limit` events, and says how many earlier ones the cluster has.
@@ -181,14 +176,12 @@ async fn pause_moves(global: &Global, request: PauseMovesRequest) -> Outcome {
     let client = global.client().await?;
     client.admin().pause_moves(request).await?;
 
-    match global.output {
-        Format::Json => output::json(&json!({ "paused": !resume }))?,
-        Format::Table if resume => output::line("Replicas move again.")?,
-        Format::Table => output::line(
-            "No further move or split starts until `cirrus cluster resume`, even if a node dies.",
-        )?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = if resume {
+        "Replicas move again."
+    } else {
+        "No further move or split starts until `cirrus cluster resume`, even if a node dies."
+    };
+    output::conclude(global.output, text, &json!({ "paused": !resume }))
 }
 
 async fn lift(global: &Global, incident: &str) -> Outcome {
@@ -196,18 +189,11 @@ async fn lift(global: &Global, incident: &str) -> Outcome {
     let answer = client.admin().lift_quarantine(incident).await?;
     let unreachable = answer.unreachable_node_ids;
 
-    match global.output {
-        Format::Json => {
-            output::json(&json!({ "lifted": incident, "unreachable_node_ids": unreachable }))?
-        }
-        Format::Table => {
-            output::line(format!("Lifted incident {incident}."))?;
-            for node_id in unreachable {
-                output::line(format!(
-                    "Node {node_id} does not answer. It lifts the incident when it is back."
-                ))?;
-            }
-        }
+    let mut text = format!("Lifted incident {incident}.");
+    for node_id in &unreachable {
+        text +=
+            &format!("\nNode {node_id} does not answer. It lifts the incident when it is back.");
     }
-    Ok(ExitCode::SUCCESS)
+    let object = json!({ "lifted": incident, "unreachable_node_ids": unreachable });
+    output::conclude(global.output, &text, &object)
 }

@@ -1,8 +1,5 @@
 //! `cirrus cluster settings`: shows and changes the settings of the whole cluster.
 
-use std::io;
-use std::process::ExitCode;
-
 use cirrus_client::v1::change_settings_request::Change;
 use cirrus_client::v1::{ChangeSettingsRequest, ClusterSettings, Setting};
 use cirrus_client::{Client, ClientError};
@@ -12,31 +9,27 @@ use cirrus_proto::settings::{ALL, Definition, find};
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Format, Global, SettingsCommand};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::Outcome;
 use crate::output;
 
 pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Outcome {
     let client = global.client().await?;
     let format = global.output;
-    match command {
-        None => print(&current(&client).await?, format)?,
-        Some(SettingsCommand::Get { name }) => print_one(&client, &name, format).await?,
-        Some(SettingsCommand::Set { name, value }) => {
-            let change = Change::Set(Setting { name, value });
-            change_and_print(&client, change, format).await?;
-        }
-        Some(SettingsCommand::Reset { name }) => {
-            change_and_print(&client, Change::Reset(name), format).await?;
-        }
-        Some(SettingsCommand::Rollback { version }) => {
-            change_and_print(&client, Change::RollbackTo(version), format).await?;
-        }
-        Some(SettingsCommand::History) => {
-            let versions = client.admin().get_settings().await?.versions;
-            print_history(&versions, format)?;
-        }
-    }
-    Ok(ExitCode::SUCCESS)
+
+    let change = match command {
+        None => return print(&current(&client).await?, format),
+        Some(SettingsCommand::Get { name }) => return print_one(&client, &name, format).await,
+        Some(SettingsCommand::History) => return print_history(&client, format).await,
+        Some(SettingsCommand::Set { name, value }) => Change::Set(Setting { name, value }),
+        Some(SettingsCommand::Reset { name }) => Change::Reset(name),
+        Some(SettingsCommand::Rollback { version }) => Change::RollbackTo(version),
+    };
+
+    let request = ChangeSettingsRequest {
+        change: Some(change),
+    };
+    let answer = client.admin().change_settings(request).await?;
+    print(&answer.settings.unwrap_or_default(), format)
 }
 
 /// Returns the latest version of the cluster's settings.
@@ -45,30 +38,13 @@ pub(in crate::commands) async fn current(client: &Client) -> Result<ClusterSetti
     Ok(versions.pop().unwrap_or_default())
 }
 
-async fn print_one(client: &Client, name: &str, format: Format) -> Result<(), CommandError> {
+async fn print_one(client: &Client, name: &str, format: Format) -> Outcome {
     let setting = find(name).map_err(|failure| failure.message)?;
     let settings = current(client).await?;
 
     let value = value(&settings, setting);
-    match format {
-        Format::Json => output::json(&json!({ "name": name, "value": value }))?,
-        Format::Table => output::line(value_text(value))?,
-    }
-    Ok(())
-}
-
-/// Changes the settings, and prints their new version.
-async fn change_and_print(
-    client: &Client,
-    change: Change,
-    format: Format,
-) -> Result<(), CommandError> {
-    let request = ChangeSettingsRequest {
-        change: Some(change),
-    };
-    let answer = client.admin().change_settings(request).await?;
-    print(&answer.settings.unwrap_or_default(), format)?;
-    Ok(())
+    let object = json!({ "name": name, "value": value });
+    output::conclude(format, &value_text(value), &object)
 }
 
 /// Returns a setting's value, or else its default. `None` means that each node decides for itself.
@@ -96,11 +72,7 @@ pub(in crate::commands) fn object(settings: &ClusterSettings) -> Value {
     })
 }
 
-fn print(settings: &ClusterSettings, format: Format) -> io::Result<()> {
-    if format == Format::Json {
-        return output::json(&object(settings));
-    }
-
+fn print(settings: &ClusterSettings, format: Format) -> Outcome {
     let mut table = output::table(["SETTING", "VALUE", "DEFAULT", "RANGE", "MEANING"]);
     for setting in ALL.iter() {
         table.add_row([
@@ -111,17 +83,21 @@ fn print(settings: &ClusterSettings, format: Format) -> io::Result<()> {
             setting.meaning.to_owned(),
         ]);
     }
-    output::line(format!("version {}", settings.version))?;
-    output::print_table(&table)
+    let text = format!(
+        "version {}\n{}",
+        settings.version,
+        output::table_text(&table)
+    );
+    output::conclude(format, &text, &object(settings))
 }
 
-fn print_history(versions: &[ClusterSettings], format: Format) -> io::Result<()> {
-    if format == Format::Json {
-        return output::json(&json!({ "versions": array(versions, object) }));
-    }
+async fn print_history(client: &Client, format: Format) -> Outcome {
+    let versions = client.admin().get_settings().await?.versions;
 
     let rows = versions.iter().map(history_row);
-    output::line(output::rows_text(["VERSION", "CHANGED", "VALUES"], rows))
+    let text = output::rows_text(["VERSION", "CHANGED", "VALUES"], rows);
+    let object = json!({ "versions": array(&versions, object) });
+    output::conclude(format, &text, &object)
 }
 
 fn history_row(settings: &ClusterSettings) -> [String; 3] {

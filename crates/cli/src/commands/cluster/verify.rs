@@ -7,7 +7,7 @@ use cirrus_proto::json::array;
 use cirrus_proto::json_object;
 use serde_json::{Value, json};
 
-use crate::arguments::{Format, Global, VerifyArgs};
+use crate::arguments::{Global, VerifyArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 
@@ -29,10 +29,7 @@ pub(crate) async fn run(global: &Global, arguments: VerifyArgs) -> Outcome {
         .verify(request, |shard| shards.push(shard))
         .await?;
 
-    match global.output {
-        Format::Json => output::json(&object(&shards))?,
-        Format::Table => print(&shards)?,
-    }
+    output::text_or_json(global.output, &text(&shards), &object(&shards))?;
     verdict(&shards)
 }
 
@@ -80,14 +77,14 @@ fn outcome_name(outcome: VerifyOutcome) -> &'static str {
     }
 }
 
-fn print(shards: &[VerifyResponse]) -> std::io::Result<()> {
+fn text(shards: &[VerifyResponse]) -> String {
     let mut table = output::table(["SHARD", "OUTCOME", "INDEX", "NODE", "KEYS", "BYTES", "HASH"]);
     for shard in shards {
         for replica in &shard.replicas {
             table.add_row(row(shard, replica));
         }
     }
-    output::print_table(&table)
+    output::table_text(&table)
 }
 
 /// Returns a replica's cells. If it was not compared, it has no numbers, and the reason takes the
@@ -154,6 +151,7 @@ fn replica_object(replica: &VerifiedReplica) -> Value {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::arguments::Format;
 
     fn shard(shard_id: u32, outcome: VerifyOutcome) -> VerifyResponse {
         let replica = VerifiedReplica {

@@ -1,6 +1,5 @@
 //! Follows a restore of users that the cluster runs by itself.
 
-use std::process::ExitCode;
 use std::time::Instant;
 
 use cirrus_client::Client;
@@ -62,8 +61,7 @@ pub(crate) async fn follow(global: &Global, client: &Client, restore_id: u64) ->
         is_too_large_to_undo,
         has_incomplete_history
     });
-    output::text_or_json(global.output, &text, &object)?;
-    Ok(ExitCode::SUCCESS)
+    output::conclude(global.output, &text, &object)
 }
 
 /// Shows a job's progress, and returns the job once it has ended.

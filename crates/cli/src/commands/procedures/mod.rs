@@ -175,27 +175,19 @@ async fn list(global: &Global) -> Outcome {
         limits: limits_by_name,
     } = client.admin().list_libraries_with_limits().await?;
 
-    match global.output {
-        Format::Json => {
-            let mut objects = Vec::new();
-            for library in &libraries {
-                let mut object = object(library);
-                object["limits"] = limits_by_name.get(&library.name).to_json();
-                objects.push(object);
-            }
-            output::json(&json!({ "libraries": objects }))?;
-        }
-        Format::Table => {
-            let mut table =
-                output::table(["LIBRARY", "VERSION", "BYTES", "CALLS", "CPU %", "FUNCTIONS"]);
-            for library in &libraries {
-                let limits = limits_by_name.get(&library.name).cloned();
-                table.add_row(row(library, &limits.unwrap_or_default()));
-            }
-            output::print_table(&table)?;
-        }
+    let mut table = output::table(["LIBRARY", "VERSION", "BYTES", "CALLS", "CPU %", "FUNCTIONS"]);
+    let mut objects = Vec::new();
+    for library in &libraries {
+        let limits = limits_by_name.get(&library.name);
+        table.add_row(row(library, &limits.cloned().unwrap_or_default()));
+
+        let mut object = object(library);
+        object["limits"] = limits.to_json();
+        objects.push(object);
     }
-    Ok(ExitCode::SUCCESS)
+
+    let text = output::table_text(&table);
+    output::conclude(global.output, &text, &json!({ "libraries": objects }))
 }
 
 fn row(library: &Library, limits: &LibraryLimits) -> [String; 6] {

@@ -3,12 +3,11 @@
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::ExitCode;
 
 use cirrus_lua::check_library_name;
 use serde_json::json;
 
-use crate::arguments::{Format, Global};
+use crate::arguments::Global;
 use crate::failure::{CommandError, Outcome};
 use crate::library_directory::is_test;
 use crate::output::{self, at};
@@ -48,21 +47,11 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
     write_new(&library, &LIBRARY.replace(NAME, name))?;
     write_new(&tests, &TESTS.replace(NAME, name))?;
 
-    match global.output {
-        Format::Json => output::json(&json!({
-            "library": library.display().to_string(),
-            "tests": tests.display().to_string(),
-        }))?,
-        Format::Table => {
-            output::line(format!(
-                "wrote {} and {}",
-                library.display(),
-                tests.display()
-            ))?;
-            output::line(format!("to run the tests: cirrus test {}", tests.display()))?;
-        }
-    }
-    Ok(ExitCode::SUCCESS)
+    let library = library.display().to_string();
+    let tests = tests.display().to_string();
+    let text = format!("wrote {library} and {tests}\nto run the tests: cirrus test {tests}");
+    let object = json!({ "library": library, "tests": tests });
+    output::conclude(global.output, &text, &object)
 }
 
 /// Writes a new file. Fails if it exists already.

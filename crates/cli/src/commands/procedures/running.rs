@@ -1,7 +1,5 @@
 //! `cirrus proc running` and `cirrus proc kill`: list the running calls, and kill one.
 
-use std::process::ExitCode;
-
 use cirrus_client::v1::{RunningCall, SuspendedProcedure};
 use comfy_table::Table;
 use serde_json::{Map, Value, json};
@@ -97,14 +95,11 @@ fn suspended_object(procedure: &SuspendedProcedure) -> Value {
 /// Kills a call. The exit status is 1 if it had already ended.
 pub(super) async fn kill(global: &Global, call_id: String) -> Outcome {
     let killed = global.client().await?.admin().kill_call(&call_id).await?;
-    match global.output {
-        Format::Json => output::json(&json!({ "killed": killed }))?,
-        Format::Table if killed => output::line(format!("killed {call_id}"))?,
-        Format::Table => output::line(format!("{call_id} had ended"))?,
-    }
-    Ok(if killed {
-        ExitCode::SUCCESS
+    let text = if killed {
+        format!("killed {call_id}")
     } else {
-        ExitCode::FAILURE
-    })
+        format!("{call_id} had ended")
+    };
+    output::text_or_json(global.output, &text, &json!({ "killed": killed }))?;
+    Ok(success_if(killed))
 }

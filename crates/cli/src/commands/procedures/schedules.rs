@@ -1,6 +1,5 @@
 //! `cirrus proc schedule|schedules|unschedule`: create, list and delete schedules.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,30 +23,23 @@ pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Out
     let answer = client.admin().schedule_procedure(request).await?;
     let schedule = answer.schedule.unwrap_or_default();
 
-    match global.output {
-        Format::Json => {
-            let mut object = schedule_object(&schedule);
-            object["created"] = answer.created.into();
-            output::json(&object)?;
-        }
-        Format::Table => {
-            let name = &schedule.name;
-            let summary = format!(
-                "{name} runs {} on {} every {}",
-                schedule.procedure,
-                cell(&schedule.key),
-                interval(&schedule)
-            );
-            if answer.created {
-                let first = output::time(schedule.created_at_ms.saturating_add(schedule.every_ms));
-                output::line(format!("{summary}, first at {first}"))?;
-            } else {
-                output::line(format!("{summary}, as before"))?;
-            }
-            output::line(format!("to end it: cirrus proc unschedule {name}"))?;
-        }
-    }
-    Ok(ExitCode::SUCCESS)
+    let start = if answer.created {
+        let first = output::time(schedule.created_at_ms.saturating_add(schedule.every_ms));
+        format!("first at {first}")
+    } else {
+        "as before".to_owned()
+    };
+    let text = format!(
+        "{name} runs {} on {} every {}, {start}\nto end it: cirrus proc unschedule {name}",
+        schedule.procedure,
+        cell(&schedule.key),
+        interval(&schedule),
+        name = schedule.name
+    );
+
+    let mut object = schedule_object(&schedule);
+    object["created"] = answer.created.into();
+    output::conclude(global.output, &text, &object)
 }
 
 async fn request(

@@ -1,7 +1,6 @@
 //! `cirrus proc versions|diff`: commands for the versions of a library.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
 
 use cirrus_client::v1::{GetLibraryResponse, Library, LibraryActivation};
 use cirrus_proto::json::array;
@@ -22,32 +21,28 @@ pub(super) async fn list(global: &Global, name: String) -> Outcome {
     let answer = client.admin().list_library_versions(name).await?;
     let activation = answer.activation.unwrap_or_default();
 
-    match global.output {
-        Format::Json => {
-            output::json(&json_object!(answer {
-                versions: array(&answer.versions, object),
-                activation: activation,
-                previous,
-                limits
-            }))?;
-        }
-        Format::Table => {
-            let mut table = output::table([
-                "VERSION", "CALLS", "UPLOADED", "BY", "BYTES", "SHA-256", "REQUIRES",
-            ]);
-            for library in &answer.versions {
-                table.add_row(row(library, &activation));
-            }
-            output::print_table(&table)?;
+    let object = json_object!(answer {
+        versions: array(&answer.versions, object),
+        activation: activation,
+        previous,
+        limits
+    });
 
-            let limits = answer.limits.unwrap_or_default();
-            let has_limits = limits.concurrency > 0 || limits.cpu_percent > 0;
-            if has_limits {
-                output::line(format!("\nlimits: {}", limits::sentence(&limits)))?;
-            }
-        }
+    let header = [
+        "VERSION", "CALLS", "UPLOADED", "BY", "BYTES", "SHA-256", "REQUIRES",
+    ];
+    let rows = answer
+        .versions
+        .iter()
+        .map(|library| row(library, &activation));
+    let mut text = output::rows_text(header, rows);
+
+    let limits = answer.limits.unwrap_or_default();
+    let has_limits = limits.concurrency > 0 || limits.cpu_percent > 0;
+    if has_limits {
+        text += &format!("\n\nlimits: {}", limits::sentence(&limits));
     }
-    Ok(ExitCode::SUCCESS)
+    output::conclude(global.output, &text, &object)
 }
 
 fn row(library: &Library, activation: &LibraryActivation) -> [String; 7] {

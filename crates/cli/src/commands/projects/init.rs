@@ -1,7 +1,6 @@
 //! `cirrus init`: writes a new project from templates, and the files that its editor needs.
 
 use std::path::Path;
-use std::process::ExitCode;
 
 use serde_json::json;
 
@@ -76,17 +75,13 @@ pub(super) fn run(format: Format, directory: &Path, name: Option<String>) -> Out
     let mut files = Vec::from(files);
     files.extend(set_up_editor(directory)?);
 
-    match format {
-        Format::Json => output::json(&json!({ "project": name, "files": files }))?,
-        Format::Table => {
-            output::line(format!("wrote {}", files.join(", ")))?;
-            output::line("to run it, in its directory: cirrus dev")?;
-            output::line(format!(
-                "to call it: cirrus call {name}.add --key ada hello"
-            ))?;
-        }
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!(
+        "wrote {}\n\
+         to run it, in its directory: cirrus dev\n\
+         to call it: cirrus call {name}.add --key ada hello",
+        files.join(", ")
+    );
+    output::conclude(format, &text, &json!({ "project": name, "files": files }))
 }
 
 /// Writes the editor's files, and returns their names. A file that exists already is the user's, so

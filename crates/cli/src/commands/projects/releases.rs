@@ -1,14 +1,12 @@
 //! `cirrus releases`: lists a project's latest releases.
 
-use std::process::ExitCode;
-
 use cirrus_client::Client;
 use cirrus_client::v1::{ListReleasesResponse, ReleaseChange, ReleasePlan};
 use cirrus_proto::json_object;
 
 use super::named_or_local;
 use super::report::summary;
-use crate::arguments::{Format, Global};
+use crate::arguments::Global;
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 
@@ -24,15 +22,12 @@ pub(super) async fn list(global: &Global, project: Option<String>) -> Outcome {
         return Err(with_projects(&problem, &listing.projects).into_answer());
     }
 
-    match global.output {
-        Format::Table => print_table(&listing)?,
-        Format::Json => output::json(&json_object!(listing {
-            project: project,
-            current_release,
-            releases
-        }))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let object = json_object!(listing {
+        project: project,
+        current_release,
+        releases
+    });
+    output::conclude(global.output, &releases_table(&listing), &object)
 }
 
 /// Returns the named project, or else the working directory's, or else the cluster's only one.
@@ -74,7 +69,7 @@ fn changes_text(plan: &ReleasePlan) -> String {
     output::on_one_line(&changes.join(", "))
 }
 
-fn print_table(listing: &ListReleasesResponse) -> std::io::Result<()> {
+fn releases_table(listing: &ListReleasesResponse) -> String {
     let mut plans = listing
         .releases
         .iter()
@@ -106,5 +101,5 @@ fn print_table(listing: &ListReleasesResponse) -> std::io::Result<()> {
             changes_text(&plan),
         ]);
     }
-    output::print_table(&table)
+    output::table_text(&table)
 }

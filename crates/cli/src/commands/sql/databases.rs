@@ -53,19 +53,12 @@ pub(super) async fn list(
     }
     databases.truncate(count_max);
 
+    let header = [
+        "USER", "DBNAME", "DBFILE", "BYTES", "STORED", "SCHEMA", "CHANGED", "STATE",
+    ];
     match global.output {
-        Format::Json => {
-            output::json(&json!({ "databases": array(&databases, object) }))?;
-        }
-        Format::Table => {
-            let mut table = output::table([
-                "USER", "DBNAME", "DBFILE", "BYTES", "STORED", "SCHEMA", "CHANGED", "STATE",
-            ]);
-            for info in &databases {
-                table.add_row(row(info));
-            }
-            output::print_table(&table)?;
-        }
+        Format::Json => output::json(&json!({ "databases": array(&databases, object) }))?,
+        Format::Table => output::line(output::rows_text(header, databases.iter().map(row)))?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -199,15 +192,13 @@ pub(super) async fn export(
     sqlite_file::check_no_log(path)?;
     write_new_file(path, &file).map_err(|error| output::at(path, error))?;
 
-    match global.output {
-        Format::Json => output::json(&json!({
-            "file": path.to_string_lossy(),
-            "size_bytes": file.len(),
-            "last_migration": last_migration,
-        }))?,
-        Format::Table => output::line(format!("{} bytes in {}", file.len(), path.display()))?,
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = format!("{} bytes in {}", file.len(), path.display());
+    let object = json!({
+        "file": path.to_string_lossy(),
+        "size_bytes": file.len(),
+        "last_migration": last_migration,
+    });
+    output::conclude(global.output, &text, &object)
 }
 
 /// Writes a file durably. It gets its name only once it is complete, so a full disk leaves no half

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::{databases, input, rollouts, withdrawals};
 use crate::arguments::{Format, Global, RolloutArguments, SchemaCommand, SetSchemaArguments};
 use crate::commands::history::withdrawn_databases;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, cell, time};
 use crate::schema_directory::{migration_file, migrations_folder, text};
 
@@ -181,11 +181,11 @@ fn ddl_text(argument: &OsStr) -> Result<String, CommandError> {
 
 async fn show(global: &Global, dbname: String) -> Outcome {
     let schema = global.client().await?.admin().get_schema(dbname).await?;
-    match global.output {
-        Format::Json => output::json(&schema_object(&schema))?,
-        Format::Table => print_schema(&schema)?,
-    }
-    Ok(ExitCode::SUCCESS)
+    output::conclude(
+        global.output,
+        &schema_text(&schema),
+        &schema_object(&schema),
+    )
 }
 
 fn schema_object(schema: &SqlSchema) -> Value {
@@ -213,55 +213,46 @@ fn schema_object(schema: &SqlSchema) -> Value {
     })
 }
 
-fn print_schema(schema: &SqlSchema) -> io::Result<()> {
-    output::line(format!(
-        "-- {} version {}, {}",
-        schema.dbname,
-        schema.version,
-        time(schema.created_at_ms)
-    ))?;
+fn schema_text(schema: &SqlSchema) -> String {
+    let created = time(schema.created_at_ms);
+    let mut text = format!(
+        "-- {} version {}, {created}\n",
+        schema.dbname, schema.version
+    );
     if schema.foreign_keys {
-        output::line("-- foreign keys are enforced")?;
+        text += "-- foreign keys are enforced\n";
     }
-    output::line(schema.ddl.trim_end())?;
+    text += schema.ddl.trim_end();
 
     for migration in &schema.migrations {
-        let mut note = String::new();
+        text += &format!("\n-- migration {}", migration.number);
         if !migration.name.is_empty() {
-            note += &format!(", {} ({})", migration.name, migration.format().name());
+            text += &format!(", {} ({})", migration.name, migration.format().name());
         }
         if migration.on_new {
-            note += ", on new databases as well";
+            text += ", on new databases as well";
         }
-        let sql = migration.sql.trim_end();
-        output::line(format!("-- migration {}{note}\n{sql}", migration.number))?;
+        text += &format!("\n{}", migration.sql.trim_end());
     }
-    Ok(())
+    text
 }
 
 async fn list(global: &Global) -> Outcome {
     let schemas = global.client().await?.admin().list_schemas().await?;
-    match global.output {
-        Format::Json => {
-            let summary = |schema: &SqlSchema| {
-                json_object!(schema {
-                    dbname,
-                    version,
-                    created_at_ms
-                })
-            };
-            output::json(&json!({ "schemas": array(&schemas, summary) }))?;
-        }
-        Format::Table => {
-            let mut table = output::table(["DBNAME", "VERSION", "SINCE"]);
-            for schema in schemas {
-                let since = time(schema.created_at_ms);
-                table.add_row([schema.dbname, schema.version.to_string(), since]);
-            }
-            output::print_table(&table)?;
-        }
+    let mut table = output::table(["DBNAME", "VERSION", "SINCE"]);
+    let mut objects = Vec::new();
+    for schema in schemas {
+        objects.push(json_object!(schema {
+            dbname,
+            version,
+            created_at_ms
+        }));
+        let since = time(schema.created_at_ms);
+        table.add_row([schema.dbname, schema.version.to_string(), since]);
     }
-    Ok(ExitCode::SUCCESS)
+
+    let text = output::table_text(&table);
+    output::conclude(global.output, &text, &json!({ "schemas": objects }))
 }
 
 /// Stores the schemas and the range of dbfiles from SPHiveDB's configuration.
@@ -438,20 +429,15 @@ async fn migrate(global: &Global, dbname: String, rate: u32) -> Outcome {
         })
         .await?;
 
-    let examined = totals.examined;
-    let upgraded = totals.upgraded;
-    let failed = totals.failed;
-    match global.output {
-        Format::Json => {
-            output::json(&json!({ "examined": examined, "upgraded": upgraded, "failed": failed }))?
-        }
-        Format::Table => output::line(format!(
-            "{examined} looked at, {upgraded} upgraded, {failed} failed"
-        ))?,
-    }
-    Ok(if failed == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    let text = format!(
+        "{} looked at, {} upgraded, {} failed",
+        totals.examined, totals.upgraded, totals.failed
+    );
+    let object = json_object!(totals {
+        examined,
+        upgraded,
+        failed
+    });
+    output::text_or_json(global.output, &text, &object)?;
+    Ok(success_if(totals.failed == 0))
 }

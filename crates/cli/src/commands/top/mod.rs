@@ -7,6 +7,7 @@ use std::io;
 use cirrus_client::Client;
 use cirrus_client::v1::{TopRequest, TopResponse};
 use cirrus_proto::json::ToJson;
+use serde_json::json;
 
 use super::status::{WATCH_INTERVAL, begin_screen};
 use crate::arguments::{Format, Global, TopArguments};
@@ -62,12 +63,11 @@ fn print(format: Format, top: &TopResponse) -> io::Result<()> {
 
 async fn kill(global: &Global, id: &str) -> Outcome {
     let killed = global.client().await?.admin().kill_activity(id).await?;
-    match global.output {
-        Format::Json => output::json(&serde_json::json!({ "killed": killed }))?,
-        Format::Table if killed => output::line(format!("killed {id}"))?,
-        Format::Table => {
-            output::line(format!("{id} was not killed: it is over, or is committing"))?
-        }
-    }
+    let text = if killed {
+        format!("killed {id}")
+    } else {
+        format!("{id} was not killed: it is over, or is committing")
+    };
+    output::text_or_json(global.output, &text, &json!({ "killed": killed }))?;
     Ok(success_if(killed))
 }

@@ -37,16 +37,13 @@ async fn check(format: Format, client: &Client) -> Outcome {
     problems.extend(reports.unfit_command_line());
     problems.extend(downtime_warning(&reports));
 
-    match format {
-        Format::Json => output::json(&json!({ "version": VERSION, "problems": problems }))?,
-        Format::Table if problems.is_empty() => output::line(format!(
-            "You can restart one node with version {VERSION} now."
-        ))?,
-        Format::Table => output::line(format!(
-            "Do not restart a node now:\n- {}",
-            problems.join("\n- ")
-        ))?,
-    }
+    let text = if problems.is_empty() {
+        format!("You can restart one node with version {VERSION} now.")
+    } else {
+        format!("Do not restart a node now:\n- {}", problems.join("\n- "))
+    };
+    let object = json!({ "version": VERSION, "problems": problems });
+    output::text_or_json(format, &text, &object)?;
     Ok(success_if(problems.is_empty()))
 }
 
