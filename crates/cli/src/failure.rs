@@ -4,7 +4,8 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use cirrus_client::{ClientError, Reason};
-use serde_json::{Map, Value, json};
+use cirrus_proto::json::joined;
+use serde_json::{Value, json};
 
 use crate::arguments::Format;
 use crate::output;
@@ -24,8 +25,8 @@ pub struct CommandError {
     metadata: Vec<(String, String)>,
     /// Whether the reader of standard output has closed the pipe. The failure is then not reported.
     reader_gone: bool,
-    /// Fields next to `error` in the JSON object.
-    beside: Vec<(String, Value)>,
+    /// An object with the fields next to `error` in the JSON object.
+    beside: Option<Box<Value>>,
     /// Whether this is a negative answer instead of an error, for example because a condition did
     /// not hold. The exit status is then 1.
     answer: bool,
@@ -76,10 +77,10 @@ impl CommandError {
         self
     }
 
-    /// Adds fields to the JSON object, next to `error`.
-    pub(crate) fn beside(self, beside: Map<String, Value>) -> Self {
+    /// Adds the fields of an object to the JSON object, next to `error`.
+    pub(crate) fn beside(self, beside: Value) -> Self {
         CommandError {
-            beside: beside.into_iter().collect(),
+            beside: Some(Box::new(beside)),
             ..self
         }
     }
@@ -169,9 +170,11 @@ impl CommandError {
             error["procedure_reason"] = Value::from(reason);
         }
 
-        let mut object = Map::from_iter([("error".to_owned(), error)]);
-        object.extend(self.beside.clone());
-        Value::from(object)
+        let object = json!({ "error": error });
+        match self.beside.clone() {
+            Some(beside) => joined(object, *beside),
+            None => object,
+        }
     }
 }
 
@@ -252,9 +255,7 @@ mod tests {
             error.for_people(false),
             "error: PROCEDURE_FAILED: SOLD_OUT: sold out"
         );
-        let object = error
-            .beside(Map::from_iter([("cpu_us".to_owned(), Value::from(7))]))
-            .for_programs();
+        let object = error.beside(json!({ "cpu_us": 7 })).for_programs();
         assert_eq!(
             (&object["error"]["procedure_reason"], &object["cpu_us"]),
             (&json!("SOLD_OUT"), &json!(7))

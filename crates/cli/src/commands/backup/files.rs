@@ -4,7 +4,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use cirrus_archive::{Archive, Pruned, Restorable, Span, Verified};
+use cirrus_archive::{Archive, Restorable, Span, Verified};
 use cirrus_client::v1::{Backup, Retention};
 use cirrus_proto::json::{ToJson, array};
 use cirrus_proto::{counted, json_object};
@@ -199,12 +199,7 @@ fn worst_problem(url: &str, verified: &Verified) -> Option<String> {
 
 pub(super) async fn prune(global: &Global, url: &str, keep: Retention, dry_run: bool) -> Outcome {
     let archive = Archive::open(url).await?;
-    let Pruned {
-        backups,
-        files,
-        bytes,
-        reaches_back_to_ms,
-    } = archive.prune(keep, dry_run).await?;
+    let pruned = archive.prune(keep, dry_run).await?;
 
     let (deleted, reaches) = if dry_run {
         ("This would delete", "would reach")
@@ -213,24 +208,24 @@ pub(super) async fn prune(global: &Global, url: &str, keep: Retention, dry_run: 
     };
     let mut text = format!(
         "{deleted} {} and {} with {}.",
-        counted(backups.len(), "backup"),
-        counted(files, "file"),
-        size(bytes)
+        counted(pruned.backups.len(), "backup"),
+        counted(pruned.files, "file"),
+        size(pruned.bytes)
     );
-    let has_backups = reaches_back_to_ms != 0;
+    let has_backups = pruned.reaches_back_to_ms != 0;
     if has_backups {
         text.push_str(&format!(
             " The history {reaches} back to {}.",
-            time_with_ms(reaches_back_to_ms)
+            time_with_ms(pruned.reaches_back_to_ms)
         ));
     }
 
-    let object = json!({
-        "backups": backups,
-        "files": files,
-        "bytes": bytes,
-        "from_ms": reaches_back_to_ms,
-        "dry_run": dry_run,
+    let object = json_object!(pruned {
+        backups,
+        files,
+        bytes,
+        from_ms: pruned.reaches_back_to_ms,
+        dry_run: dry_run
     });
     output::conclude(global.output, &text, &object)
 }

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use cirrus_client::Credentials;
 use cirrus_platform::ResourceLimits;
-use cirrus_proto::counted;
 use cirrus_proto::settings::too_many_shards;
+use cirrus_proto::{counted, json_object};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -418,14 +418,14 @@ impl Announcement<'_> {
     fn object(&self) -> Value {
         let mut nodes = Vec::new();
         for (plan, pid) in self.plans.iter().zip(self.pids) {
-            nodes.push(json!({
-                "node_id": plan.node_id,
-                "address": plan.address,
-                "http_address": plan.http_address,
-                "redis_address": plan.redis_address,
-                "memcached_address": plan.memcached_address,
-                "pid": pid,
-                "log": plan.log,
+            nodes.push(json_object!(plan {
+                node_id,
+                address,
+                http_address,
+                redis_address,
+                memcached_address,
+                pid: pid,
+                log: json!(plan.log)
             }));
         }
         json!({

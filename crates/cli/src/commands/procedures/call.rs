@@ -19,7 +19,7 @@ use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::{counted, json_object};
 use comfy_table::Table;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::timers;
 use crate::arguments::{CallArguments, EvalArguments, Format, Global};
@@ -317,16 +317,14 @@ fn timer_name(id: &TimerId) -> String {
 
 /// Returns the library version that ran, the CPU time and memory that the call used, and the call's
 /// steps if they were requested.
-fn details(answer: &CallResponse, with_steps: bool) -> Map<String, Value> {
-    let mut object = Map::new();
-    object.insert(
-        "library_version".to_owned(),
-        Value::from(answer.library_version),
-    );
-    object.insert("cpu_us".to_owned(), Value::from(answer.cpu_us));
-    object.insert("memory_bytes".to_owned(), Value::from(answer.memory_bytes));
+fn details(answer: &CallResponse, with_steps: bool) -> Value {
+    let mut object = json_object!(answer {
+        library_version,
+        cpu_us,
+        memory_bytes
+    });
     if with_steps {
-        object.insert("steps".to_owned(), answer.steps.to_json());
+        object["steps"] = answer.steps.to_json();
     }
     object
 }
@@ -336,7 +334,7 @@ fn object(answer: &CallResponse, with_steps: bool) -> Value {
         Some(value) => json!({ "value": to_json(value) }),
         None => json_object!(answer { result }),
     };
-    let object = joined(result, details(answer, with_steps).into());
+    let object = joined(result, details(answer, with_steps));
     match &answer.dry_run {
         Some(dry_run) => joined(object, dry_run_fields(dry_run)),
         None => object,

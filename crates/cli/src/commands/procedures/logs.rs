@@ -116,16 +116,12 @@ pub(crate) fn object(event: &LogEvent) -> Value {
         LogEvent::Dropped(dropped) => {
             json!({ "node_id": dropped.node_id, "dropped": dropped.lines })
         }
-        LogEvent::Node(node) if node.followed => {
-            json!({ "node_id": node.node_id, "followed": true })
-        }
-        LogEvent::Node(node) => {
-            json_object!(node {
-                node_id,
-                followed: false,
-                problem
-            })
-        }
+        LogEvent::Node(node) if node.followed => json_object!(node { node_id, followed }),
+        LogEvent::Node(node) => json_object!(node {
+            node_id,
+            followed,
+            problem
+        }),
         LogEvent::Interrupted(problem) => json!({ "interrupted": problem }),
     }
 }

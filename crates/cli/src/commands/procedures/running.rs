@@ -1,12 +1,14 @@
 //! `cirrus proc running` and `cirrus proc kill`: list the running calls, and kill one.
 
 use cirrus_client::v1::{RunningCall, SuspendedProcedure};
+use cirrus_proto::json::array;
+use cirrus_proto::json_object;
 use comfy_table::Table;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global};
 use crate::failure::{Outcome, success_if};
-use crate::output::{self, cell, insert_bytes};
+use crate::output::{self, cell};
 
 /// Lists the running calls. The exit status is 1 if a node does not answer.
 pub(super) async fn list(global: &Global) -> Outcome {
@@ -14,12 +16,10 @@ pub(super) async fn list(global: &Global) -> Outcome {
     let is_complete = answer.unreachable_node_ids.is_empty();
     match global.output {
         Format::Json => {
-            let calls: Vec<Value> = answer.calls.iter().map(object).collect();
-            let suspended: Vec<Value> = answer.suspended.iter().map(suspended_object).collect();
-            output::json(&json!({
-                "calls": calls,
-                "suspended": suspended,
-                "unreachable_node_ids": answer.unreachable_node_ids,
+            output::json(&json_object!(answer {
+                calls: array(&answer.calls, object),
+                suspended: array(&answer.suspended, suspended_object),
+                unreachable_node_ids
             }))?;
         }
         Format::Table => {
@@ -54,18 +54,15 @@ fn calls_table(calls: Vec<RunningCall>) -> Table {
 }
 
 fn object(call: &RunningCall) -> Value {
-    let mut object = Map::new();
-    object.insert("call_id".to_owned(), Value::from(call.call_id.as_str()));
-    object.insert("node_id".to_owned(), Value::from(call.node_id));
-    object.insert("shard_id".to_owned(), Value::from(call.shard_id));
-    object.insert("procedure".to_owned(), Value::from(call.procedure.as_str()));
-    object.insert(
-        "library_version".to_owned(),
-        Value::from(call.library_version),
-    );
-    object.insert("running_us".to_owned(), Value::from(call.running_us));
-    insert_bytes(&mut object, "key", &call.key);
-    Value::from(object)
+    json_object!(call {
+        call_id,
+        node_id,
+        shard_id,
+        procedure,
+        library_version,
+        running_us,
+        key
+    })
 }
 
 fn suspended_table(suspended: Vec<SuspendedProcedure>) -> Table {
@@ -82,13 +79,13 @@ fn suspended_table(suspended: Vec<SuspendedProcedure>) -> Table {
     table
 }
 
-fn suspended_object(procedure: &SuspendedProcedure) -> Value {
-    json!({
-        "procedure": procedure.procedure,
-        "library_version": procedure.library_version,
-        "node_id": procedure.node_id,
-        "kills": procedure.kills,
-        "remaining_ms": procedure.remaining_ms,
+fn suspended_object(suspended: &SuspendedProcedure) -> Value {
+    json_object!(suspended {
+        procedure,
+        library_version,
+        node_id,
+        kills,
+        remaining_ms
     })
 }
 
