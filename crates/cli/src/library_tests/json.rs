@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::text::source_line;
 use super::{FileReport, TestRun};
 
-pub(super) fn run(run: &TestRun) -> Value {
+pub(crate) fn run(run: &TestRun) -> Value {
     json!({
         "passed": run.passed(),
         "failed": run.failed(),

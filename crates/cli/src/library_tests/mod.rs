@@ -1,7 +1,7 @@
 //! Runs test files of libraries, and reports the results to people and programs.
 
-mod json;
-mod text;
+pub(crate) mod json;
+pub(crate) mod text;
 pub(crate) mod worker;
 
 use std::path::{Path, PathBuf};
@@ -14,14 +14,14 @@ use cirrus_lua_tools::testing::{
     MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests,
 };
 use cirrus_sql_evaluator::databases_in_memory;
-use serde_json::Value;
 
+use crate::arguments::Format;
 use crate::failure::CommandError;
 use crate::library_directory::LibraryDirectory;
 use crate::output::at;
 use crate::project::Manifest;
 use crate::project_sources::ProjectSources;
-use crate::schema_directory;
+use crate::{output, schema_directory};
 
 /// The results of a test run.
 pub(crate) struct TestRun {
@@ -45,29 +45,19 @@ pub(crate) struct TestOptions<'a> {
     /// Run only tests whose names contain this text.
     pub(crate) filter: &'a str,
     pub(crate) seed: u64,
-    /// Which results to print while the tests run.
-    pub(crate) progress: Progress,
+    /// With text, each result is printed while the tests run.
+    pub(crate) format: Format,
     /// Whether to show the output of tests that pass, too.
     pub(crate) show_output: bool,
     pub(crate) coloured: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
-    Every,
-    None,
-}
-
-/// Runs test files, each with the libraries beside it. `print` prints the progress.
-pub(crate) fn run(
-    files: &[PathBuf],
-    options: TestOptions<'_>,
-    print: &mut dyn FnMut(String) -> std::io::Result<()>,
-) -> Result<TestRun, CommandError> {
+/// Runs test files, each with the libraries beside it.
+pub(crate) fn run(files: &[PathBuf], options: TestOptions<'_>) -> Result<TestRun, CommandError> {
     let began = Instant::now();
     let mut reports = Vec::new();
     for path in files {
-        reports.push(run_file(path, options, print)?);
+        reports.push(run_file(path, options)?);
     }
 
     Ok(TestRun {
@@ -77,11 +67,7 @@ pub(crate) fn run(
     })
 }
 
-fn run_file(
-    path: &Path,
-    options: TestOptions<'_>,
-    print: &mut dyn FnMut(String) -> std::io::Result<()>,
-) -> Result<FileReport, CommandError> {
+fn run_file(path: &Path, options: TestOptions<'_>) -> Result<FileReport, CommandError> {
     let source = std::fs::read(path).map_err(|error| at(path, error))?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let test_file = TestFile {
@@ -105,16 +91,16 @@ fn run_file(
     let mut printed = Ok(());
     let is_wanted = |test_name: &str| test_name.contains(options.filter);
     let outcome = run_tests(test_file, &linker, &settings, &is_wanted, &mut |test| {
-        if printed.is_ok() {
-            printed = print_progress(&report, &test, options, print);
+        if printed.is_ok() && options.format == Format::Table {
+            printed = print_progress(&report, &test, options);
         }
         report.tests.push(test);
     });
     printed?;
 
     if let Err(failure) = outcome {
-        if options.progress != Progress::None {
-            print(text::file_failure(&report, &failure, options.coloured))?;
+        if options.format == Format::Table {
+            output::line(text::file_failure(&report, &failure, options.coloured))?;
         }
         report.failure = Some(failure);
     }
@@ -149,16 +135,12 @@ fn print_progress(
     file: &FileReport,
     test: &TestReport,
     options: TestOptions<'_>,
-    print: &mut dyn FnMut(String) -> std::io::Result<()>,
 ) -> std::io::Result<()> {
     let is_first_test = file.tests.is_empty();
-    if is_first_test && options.progress == Progress::Every {
-        print(file.path.display().to_string())?;
+    if is_first_test {
+        output::line(file.path.display().to_string())?;
     }
-    if let Some(text) = text::progress(file, test, options) {
-        print(text)?;
-    }
-    Ok(())
+    output::line(text::progress(file, test, options))
 }
 
 impl TestRun {
@@ -177,11 +159,6 @@ impl TestRun {
         self.files.iter().flat_map(|file| &file.tests)
     }
 
-    /// Returns a table of the files, and a line with the total.
-    pub(crate) fn summary(&self, coloured: bool) -> String {
-        text::summary(self, coloured)
-    }
-
     /// Returns the total, such as "3 passed, 1 failed in 12 ms".
     pub(crate) fn total(&self) -> String {
         let ms = self.took.as_millis();
@@ -189,9 +166,5 @@ impl TestRun {
             0 => format!("{} passed in {ms} ms", self.passed()),
             failed => format!("{} passed, {failed} failed in {ms} ms", self.passed()),
         }
-    }
-
-    pub(crate) fn object(&self) -> Value {
-        json::run(self)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cirrus_lua::Step;
 use cirrus_lua_tools::testing::{TestCall, TestFailure, TestReport, TestWrite};
 
-use super::{FileReport, Progress, TestOptions, TestRun};
+use super::{FileReport, TestOptions, TestRun};
 use crate::output::{self, cell};
 
 /// Maximum number of steps to show for each call.
@@ -24,16 +24,8 @@ fn painted(text: &str, colour: &str, coloured: bool) -> String {
     }
 }
 
-/// Formats the outcome of a test that has just ended. Returns `None` if `options` hide it.
-pub(super) fn progress(
-    file: &FileReport,
-    test: &TestReport,
-    options: TestOptions<'_>,
-) -> Option<String> {
-    if options.progress == Progress::None {
-        return None;
-    }
-
+/// Formats the outcome of a test that has just ended.
+pub(super) fn progress(file: &FileReport, test: &TestReport, options: TestOptions<'_>) -> String {
     let took = painted(&milliseconds(test.took), FAINT, options.coloured);
     let Some(failure) = &test.failure else {
         let ok = painted("ok", GREEN, options.coloured);
@@ -41,7 +33,7 @@ pub(super) fn progress(
         if options.show_output {
             push_output(&mut text, test);
         }
-        return Some(text);
+        return text;
     };
 
     let failed = painted("FAIL", RED, options.coloured);
@@ -51,7 +43,7 @@ pub(super) fn progress(
         push_call(&mut text, call);
     }
     push_output(&mut text, test);
-    Some(text)
+    text
 }
 
 pub(super) fn file_failure(file: &FileReport, failure: &TestFailure, coloured: bool) -> String {
@@ -169,7 +161,8 @@ fn push_output(text: &mut String, test: &TestReport) {
     }
 }
 
-pub(super) fn summary(run: &TestRun, coloured: bool) -> String {
+/// Returns a table of the files, and a line with the total.
+pub(crate) fn summary(run: &TestRun, coloured: bool) -> String {
     let mut table = output::table(["FILE", "PASSED", "FAILED", "MS"]);
     for file in &run.files {
         if !file.tests.is_empty() || file.failure.is_some() {

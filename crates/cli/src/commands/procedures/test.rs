@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::arguments::{Format, Global, TestArguments};
+use crate::arguments::{Global, TestArguments};
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::library_directory::LibraryDirectory;
-use crate::library_tests::{self, Progress, TestOptions};
+use crate::library_tests::{self, TestOptions};
 use crate::output::{self, at};
 
 /// Runs tests. The exit status is 1 if one fails.
@@ -15,14 +15,11 @@ pub(crate) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
     let options = TestOptions {
         filter: arguments.filter.as_deref().unwrap_or(""),
         seed: arguments.seed,
-        progress: match global.output {
-            Format::Table => Progress::Every,
-            Format::Json => Progress::None,
-        },
+        format: global.output,
         show_output: arguments.show_output,
         coloured: output::is_coloured(&io::stdout()),
     };
-    let run = library_tests::run(&files, options, &mut |text| output::line(text))?;
+    let run = library_tests::run(&files, options)?;
 
     if run.passed() + run.failed() == 0 {
         let problem = match &arguments.filter {
@@ -34,10 +31,8 @@ pub(crate) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
         return Err(CommandError::local(problem));
     }
 
-    match global.output {
-        Format::Table => output::line(run.summary(options.coloured))?,
-        Format::Json => output::json(&run.object())?,
-    }
+    let summary = library_tests::text::summary(&run, options.coloured);
+    output::text_or_json(global.output, &summary, &library_tests::json::run(&run))?;
     Ok(success_if(run.failed() == 0))
 }
 
