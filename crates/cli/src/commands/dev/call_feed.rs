@@ -7,15 +7,14 @@ use std::time::Duration;
 
 use cirrus_client::admin::LogEvent;
 use cirrus_client::v1::{CallErrorGroup, FollowLogsRequest, LogLine};
-use cirrus_client::{Client, ClientConfig, ClientError, Credentials, Reason};
+use cirrus_client::{Client, ClientConfig, ClientError, Reason};
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::counted;
 use futures::StreamExt as _;
 use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use super::layout::NodePlan;
-use super::terminal::Terminal;
+use super::Context;
 use crate::arguments::Format;
 use crate::commands::procedures::{errors, logs};
 
@@ -26,82 +25,72 @@ const CAUSES_PER_POLL_MAX: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RECONNECT: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(500));
 
-pub(super) struct CallFeed {
-    endpoints: Vec<String>,
-    credentials: Credentials,
-    printer: Printer,
+/// Outlasts the loss of any nodes. Only returns if the cluster refuses the credentials, as it does
+/// once a cluster without `--secure` has got its first account.
+pub(super) async fn run(context: Context) {
+    let mut feed = CallFeed::default();
+
+    // Calls may have run before the first stream opens. Later streams must not repeat lines.
+    let mut earlier_lines = LINES_PER_SECOND_MAX;
+    let mut retries = RECONNECT.start();
+    loop {
+        let Err(error) = feed.follow(&context, earlier_lines).await;
+        earlier_lines = 0;
+
+        if let Some(Reason::Unauthenticated | Reason::PermissionDenied) = error.reason() {
+            context.terminal.report(format!(
+                "warning: logs and failed calls are no longer shown: {error}; use `cirrus logs` \
+                 and `cirrus proc errors` with your credentials"
+            ));
+            return;
+        }
+        if !feed.has_warned {
+            feed.has_warned = true;
+            context.terminal.report(format!(
+                "warning: logs and failed calls are not shown until the cluster responds again: \
+                 {error}"
+            ));
+        }
+        retries.pause().await;
+    }
+}
+
+/// What outlasts a connection.
+#[derive(Default)]
+struct CallFeed {
     seen: SeenFailures,
     /// Whether the present outage has been reported.
     has_warned: bool,
 }
 
 impl CallFeed {
-    pub(super) fn new(
-        plans: &[NodePlan],
-        credentials: &Credentials,
-        terminal: &Terminal,
-        format: Format,
-    ) -> CallFeed {
-        CallFeed {
-            endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
-            credentials: credentials.clone(),
-            printer: Printer {
-                terminal: terminal.clone(),
-                format,
-            },
-            seen: SeenFailures::default(),
-            has_warned: false,
-        }
-    }
-
-    /// Outlasts the loss of any nodes. Only returns if the cluster refuses the credentials, as it
-    /// does once a cluster without `--secure` has got its first account.
-    pub(super) async fn run(mut self) {
-        // Calls may have run before the first stream opens. Later streams must not repeat lines.
-        let mut earlier_lines = LINES_PER_SECOND_MAX;
-        let mut retries = RECONNECT.start();
-        loop {
-            let Err(error) = self.follow(earlier_lines).await;
-            earlier_lines = 0;
-
-            let terminal = &self.printer.terminal;
-            if let Some(Reason::Unauthenticated | Reason::PermissionDenied) = error.reason() {
-                terminal.report(format!(
-                    "warning: logs and failed calls are no longer shown: {error}; use `cirrus \
-                     logs` and `cirrus proc errors` with your credentials"
-                ));
-                return;
-            }
-            if !self.has_warned {
-                self.has_warned = true;
-                terminal.report(format!(
-                    "warning: logs and failed calls are not shown until the cluster responds \
-                     again: {error}"
-                ));
-            }
-            retries.pause().await;
-        }
-    }
-
     /// Connects, and prints until a request fails.
-    async fn follow(&mut self, earlier_lines: u32) -> Result<Infallible, ClientError> {
-        let config = ClientConfig::new(&self.endpoints).with_credentials(&self.credentials)?;
+    async fn follow(
+        &mut self,
+        context: &Context,
+        earlier_lines: u32,
+    ) -> Result<Infallible, ClientError> {
+        let config =
+            ClientConfig::new(&context.endpoints).with_credentials(&context.credentials)?;
         let client = Client::connect(config).await?;
 
-        let printer = self.printer.clone();
         tokio::select! {
-            Err(error) = follow_logs(&client, &printer, earlier_lines) => Err(error),
-            ended = self.poll_failures(&client) => ended,
+            Err(error) = follow_logs(&client, context, earlier_lines) => Err(error),
+            ended = self.poll_failures(&client, context) => ended,
         }
     }
 
-    async fn poll_failures(&mut self, client: &Client) -> Result<Infallible, ClientError> {
+    async fn poll_failures(
+        &mut self,
+        client: &Client,
+        context: &Context,
+    ) -> Result<Infallible, ClientError> {
         loop {
             let answer = client.admin().list_call_errors("").await?;
             self.has_warned = false;
 
             let groups = self.seen.keep_new(answer.groups);
-            self.printer.print_failures(&groups);
+            print_failures(context, &groups);
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -110,7 +99,7 @@ impl CallFeed {
 /// Prints log lines until their stream fails.
 async fn follow_logs(
     client: &Client,
-    printer: &Printer,
+    context: &Context,
     earlier_lines: u32,
 ) -> Result<(), ClientError> {
     let request = FollowLogsRequest {
@@ -127,13 +116,13 @@ async fn follow_logs(
     loop {
         tokio::select! {
             _ = seconds.tick() => {
-                printer.print_omitted(omitted, "more log line", "cirrus logs");
+                print_omitted(context, omitted, "more log line", "cirrus logs");
                 printed = 0;
                 omitted = 0;
             }
             event = events.next() => match event.transpose()? {
                 Some(LogEvent::Line(line)) if printed < LINES_PER_SECOND_MAX => {
-                    printer.print_line(line);
+                    print_line(context, line);
                     printed += 1;
                 }
                 Some(LogEvent::Line(_)) => omitted += 1,
@@ -146,40 +135,38 @@ async fn follow_logs(
     }
 }
 
-#[derive(Clone)]
-struct Printer {
-    terminal: Terminal,
-    format: Format,
+fn print_line(context: &Context, line: LogLine) {
+    let text = match context.format {
+        Format::Table => logs::text(&line),
+        Format::Json => json!({ "log": logs::object(&LogEvent::Line(line)) }).to_string(),
+    };
+    context.terminal.report(text);
 }
 
-impl Printer {
-    fn print_line(&self, line: LogLine) {
-        let text = match self.format {
-            Format::Table => logs::text(&line),
-            Format::Json => json!({ "log": logs::object(&LogEvent::Line(line)) }).to_string(),
+fn print_failures(context: &Context, groups: &[CallErrorGroup]) {
+    for group in groups.iter().take(CAUSES_PER_POLL_MAX) {
+        let text = match context.format {
+            Format::Table => errors::text(group),
+            Format::Json => json!({ "failed_calls": errors::object(group) }).to_string(),
         };
-        self.terminal.report(text);
+        context.terminal.report(text);
     }
 
-    fn print_failures(&self, groups: &[CallErrorGroup]) {
-        for group in groups.iter().take(CAUSES_PER_POLL_MAX) {
-            let text = match self.format {
-                Format::Table => errors::text(group),
-                Format::Json => json!({ "failed_calls": errors::object(group) }).to_string(),
-            };
-            self.terminal.report(text);
-        }
+    let omitted = groups.len().saturating_sub(CAUSES_PER_POLL_MAX);
+    print_omitted(
+        context,
+        omitted as u64,
+        "more failure",
+        "cirrus proc errors",
+    );
+}
 
-        let omitted = groups.len().saturating_sub(CAUSES_PER_POLL_MAX);
-        self.print_omitted(omitted as u64, "more failure", "cirrus proc errors");
-    }
-
-    fn print_omitted(&self, count: u64, noun: &str, command: &str) {
-        if count > 0 {
-            let omitted = counted(count, noun);
-            self.terminal
-                .report(format!("... {omitted}: see `{command}`"));
-        }
+fn print_omitted(context: &Context, count: u64, noun: &str, command: &str) {
+    if count > 0 {
+        let omitted = counted(count, noun);
+        context
+            .terminal
+            .report(format!("... {omitted}: see `{command}`"));
     }
 }
 

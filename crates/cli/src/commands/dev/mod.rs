@@ -30,7 +30,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use self::call_feed::CallFeed;
 use self::layout::NodePlan;
 use self::processes::{Exit, Processes};
 use self::readiness::ReadyCluster;
@@ -49,6 +48,15 @@ const LOG_LINES: usize = 10;
 /// How long to wait for a node to exit if it is still running when it is to be started again. It
 /// may have been killed just before.
 const EXIT_WAIT: Duration = Duration::from_secs(3);
+
+/// How this command reaches its cluster, and where it reports.
+#[derive(Clone)]
+struct Context {
+    endpoints: Vec<String>,
+    credentials: Credentials,
+    terminal: Terminal,
+    format: Format,
+}
 
 /// Starts a cluster, says how to use it once it is ready, and runs it until a signal arrives.
 pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: Format) -> Outcome {
@@ -88,7 +96,13 @@ pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: For
             .map_err(|error| output::at(&arguments.data_dir, error))?;
     }
 
-    let terminal = Terminal::start(std::io::stderr())?;
+    let context = Context {
+        endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
+        credentials,
+        terminal: Terminal::start(std::io::stderr())?,
+        format,
+    };
+    let terminal = &context.terminal;
     let mut signals = StopSignals::listen()?;
     let mut processes = Processes::new()?;
     let mut pids = Vec::new();
@@ -98,9 +112,9 @@ pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: For
     }
 
     // Whoever waits for the word "ready" expects to find the project deployed.
-    let mut reloader = Reloader::new(&plans, &credentials, &terminal, format);
+    let mut reloader = Reloader::new(context.clone());
     let starting = async {
-        let ready = wait_until_ready(&arguments, &plans, &credentials).await?;
+        let ready = wait_until_ready(&arguments, &plans, &context.credentials).await?;
         reloader.deploy().await;
         Ok(ready)
     };
@@ -127,7 +141,7 @@ pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: For
             &arguments,
             &plans,
             ready.cluster_id,
-            &credentials,
+            &context,
             request_sender,
         ) {
             Ok(file) => socket = Some(file),
@@ -141,14 +155,15 @@ pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: For
         plans: &plans,
         pids: &pids,
         shard_count: ready.shard_count,
-        admin_directory: credentials.directory.as_deref(),
+        endpoints: &context.endpoints,
+        admin_directory: context.credentials.directory.as_deref(),
         is_listed: socket.is_some(),
     };
     terminal.flush().await;
     announcement.print(format)?;
 
     tokio::spawn(reloader.watch());
-    let call_feed = tokio::spawn(CallFeed::new(&plans, &credentials, &terminal, format).run());
+    let call_feed = tokio::spawn(call_feed::run(context.clone()));
     let outcome = supervise(
         &plans,
         processes,
@@ -156,7 +171,7 @@ pub(crate) async fn run(server: &dyn Server, mut arguments: DevArgs, format: For
         socket,
         node_requests,
         call_feed,
-        &terminal,
+        terminal,
     )
     .await;
     terminal.flush().await;
@@ -253,7 +268,7 @@ fn publish(
     arguments: &DevArgs,
     plans: &[NodePlan],
     cluster_id: String,
-    credentials: &Credentials,
+    context: &Context,
     request_sender: mpsc::Sender<PendingRequest>,
 ) -> Result<SocketFile, String> {
     let data_dir = arguments
@@ -262,9 +277,9 @@ fn publish(
         .map_err(|error| output::at(&arguments.data_dir, error))?;
     let cluster = DevCluster {
         cluster_id,
-        endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
+        endpoints: context.endpoints.clone(),
         http_addresses: plans.iter().map(|plan| plan.http_address.clone()).collect(),
-        credentials: credentials.directory.clone(),
+        credentials: context.credentials.directory.clone(),
         data_dir,
     };
     // JSON cannot hold a path that is not UTF-8. Fail now, instead of on each connection.
@@ -394,6 +409,7 @@ struct Announcement<'a> {
     /// The process ids of the nodes, in the order of their plans.
     pids: &'a [u32],
     shard_count: u32,
+    endpoints: &'a [String],
     /// The administrator's credentials, if the cluster is secure.
     admin_directory: Option<&'a Path>,
     /// Whether other commands find the cluster by themselves.
@@ -431,7 +447,7 @@ impl Announcement<'_> {
         json!({
             "ready": true,
             "shards": self.shard_count,
-            "endpoints": self.endpoints(),
+            "endpoints": self.endpoints,
             "console": self.console_url(),
             "credentials": self.admin_directory,
             "nodes": nodes,
@@ -459,7 +475,7 @@ impl Announcement<'_> {
         } else {
             "To use it"
         };
-        let mut variables = format!("CIRRUS_ENDPOINTS={}", self.endpoints().join(","));
+        let mut variables = format!("CIRRUS_ENDPOINTS={}", self.endpoints.join(","));
         if let Some(directory) = self.admin_directory {
             variables.push_str(&format!(" CIRRUS_CREDENTIALS={}", directory.display()));
         }
@@ -478,10 +494,6 @@ impl Announcement<'_> {
             ""
         };
         output::line(format!("Console: {}{login}\n", self.console_url()))
-    }
-
-    fn endpoints(&self) -> Vec<String> {
-        self.plans.iter().map(|plan| plan.address.clone()).collect()
     }
 
     fn console_url(&self) -> String {

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use cirrus_client::v1::{ReleaseOutcome, ReleaseReport};
-use cirrus_client::{Client, ClientConfig, Credentials};
+use cirrus_client::{Client, ClientConfig};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::layout::NodePlan;
+use super::Context;
 use super::terminal::Terminal;
 use crate::arguments::Format;
 use crate::commands::projects::RELEASE_TIMEOUT_MIN;
@@ -28,10 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SCHEMA_DEPTH_MAX: usize = 2;
 
 pub(super) struct Reloader {
-    endpoints: Vec<String>,
-    credentials: Credentials,
-    terminal: Terminal,
-    format: Format,
+    context: Context,
     /// The files as they were just before the last deploy has read them.
     deployed: FileStamps,
     /// The folders in which these files look for modules. Others may be too large to be polled.
@@ -47,17 +44,9 @@ struct FileStamp {
 }
 
 impl Reloader {
-    pub(super) fn new(
-        plans: &[NodePlan],
-        credentials: &Credentials,
-        terminal: &Terminal,
-        format: Format,
-    ) -> Reloader {
+    pub(super) fn new(context: Context) -> Reloader {
         Reloader {
-            endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
-            credentials: credentials.clone(),
-            terminal: terminal.clone(),
-            format,
+            context,
             deployed: FileStamps::new(),
             module_folders: BTreeSet::new(),
         }
@@ -87,23 +76,24 @@ impl Reloader {
 
         let began = Instant::now();
         let sent = self.send().await;
-        if self.format == Format::Json {
+        if self.context.format == Format::Json {
             let object = match sent {
                 Ok(outcome) => report::object(&outcome, Direction::Deploy { skips_sql: false }),
                 Err(error) => error.for_programs(),
             };
-            self.terminal
+            self.context
+                .terminal
                 .report(json!({ "deploy": object }).to_string());
             return;
         }
 
         match sent {
-            Ok(outcome) => print(&self.terminal, &outcome, began.elapsed()),
+            Ok(outcome) => print(&self.context.terminal, &outcome, began.elapsed()),
             Err(error) => {
                 let error =
                     error.map_message(|message| format!("deploying the project: {message}"));
                 let coloured = output::is_coloured(&std::io::stderr());
-                self.terminal.report(error.for_people(coloured));
+                self.context.terminal.report(error.for_people(coloured));
             }
         }
     }
@@ -112,9 +102,9 @@ impl Reloader {
         let request = project::deploy_request(Path::new("."), "cirrus dev".to_owned())?;
         let config = ClientConfig {
             timeout: RELEASE_TIMEOUT_MIN,
-            ..ClientConfig::new(&self.endpoints)
+            ..ClientConfig::new(&self.context.endpoints)
         };
-        let client = Client::connect(config.with_credentials(&self.credentials)?).await?;
+        let client = Client::connect(config.with_credentials(&self.context.credentials)?).await?;
         Ok(client.admin().deploy(request).await?)
     }
 }
