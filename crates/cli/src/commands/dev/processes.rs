@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::process::{Child, ChildStdin, Command};
+use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
 use super::identity;
@@ -20,54 +20,28 @@ use super::layout::NodePlan;
 /// After that, it is killed.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The process of a node.
-struct Process {
-    plan: NodePlan,
-    pid: u32,
-    child: Child,
-    /// The node's standard input, to which nothing is written. It closes when this process ends,
-    /// however that happens, and the node then stops.
-    lifeline: Option<ChildStdin>,
-}
-
-impl Process {
-    /// Starts a node, and appends its output to its log.
-    fn start(program: &Path, plan: &NodePlan) -> io::Result<Process> {
-        if let Some(directory) = plan.log.parent() {
-            std::fs::create_dir_all(directory)?;
-        }
-        let log = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&plan.log)?;
-
-        let mut command = Command::new(program);
-        set_environment(&mut command, plan);
-        let mut child = command
-            .args(plan.command_line())
-            .stdin(Stdio::piped())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            // Each node gets its own process group. Ctrl-C then reaches only this process, which
-            // shuts the nodes down cleanly.
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()?;
-
-        let pid = child.id().ok_or_else(|| {
-            let node_id = plan.node_id;
-            let log = plan.log.display();
-            io::Error::other(format!(
-                "node {node_id} exited right after its start; see {log}"
-            ))
-        })?;
-        Ok(Process {
-            plan: plan.clone(),
-            pid,
-            lifeline: child.stdin.take(),
-            child,
-        })
+/// Starts a node, and appends its output to its log.
+fn spawn(program: &Path, plan: &NodePlan) -> io::Result<Child> {
+    if let Some(directory) = plan.log.parent() {
+        std::fs::create_dir_all(directory)?;
     }
+    let log = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(&plan.log)?;
+
+    let mut command = Command::new(program);
+    set_environment(&mut command, plan);
+    command
+        .args(plan.command_line())
+        .stdin(Stdio::piped())
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        // Each node gets its own process group. Ctrl-C then reaches only this process, which
+        // shuts the nodes down cleanly.
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
 }
 
 /// Adapts the environment that a node inherits from this process.
@@ -152,14 +126,17 @@ impl Processes {
             ));
         }
 
-        let Process {
-            plan,
-            pid,
-            mut child,
-            lifeline,
-        } = Process::start(&self.program, plan)
+        let mut child = spawn(&self.program, plan)
             .map_err(|error| format!("node {} did not start: {error}", plan.node_id))?;
+        let pid = child
+            .id()
+            .expect("invariant: a process has an id until it is awaited");
         self.pids.insert(plan.node_id, pid);
+
+        // Nothing is written to the node's standard input. It closes when this process ends,
+        // however that happens, and the node then stops.
+        let lifeline = child.stdin.take();
+        let plan = plan.clone();
 
         self.exits.spawn(async move {
             // The lifeline must stay open for as long as the node is to run.
