@@ -103,11 +103,7 @@ async fn store_separately(client: &Client, pairs: Vec<Numbered>) -> Result<Store
 
     let mut stored = Stored::default();
     for ((number, pair), outcome) in pairs.into_iter().zip(outcomes) {
-        match outcome {
-            Ok(effect) => stored.count(effect),
-            Err(error) if is_refused(&error) => stored.refuse(number, &pair, error),
-            Err(error) => return Err(error),
-        }
+        stored.record(number, &pair, outcome)?;
     }
     Ok(stored)
 }

@@ -437,11 +437,7 @@ impl Sink<Collection> for Collections {
             })
             .buffer_unordered(AT_ONCE);
         while let Some((number, collection, outcome)) = outcomes.next().await {
-            match outcome {
-                Ok(effect) => stored.count(effect),
-                Err(error) if is_refused(&error) => stored.refuse(number, collection, error),
-                Err(error) => return Err(error),
-            }
+            stored.record(number, collection, outcome)?;
         }
         Ok(stored)
     }

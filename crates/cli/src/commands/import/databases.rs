@@ -12,7 +12,6 @@ use cirrus_client::{Client, ClientError, Reason};
 use cirrus_platform::retry::RetryPolicy;
 use futures::stream::{self, StreamExt as _};
 
-use super::keys::is_refused;
 use super::path_pattern::PathPattern;
 use super::source::{Content, ENTRY_BYTES_MAX, Effect, Entry, Progress, Sink, Source, Stored};
 use super::tokyo_cabinet::TokyoCabinet;
@@ -218,9 +217,7 @@ fn leads_to_folder(entry: &fs::DirEntry) -> Result<bool, String> {
 impl Source for DatabaseFiles {
     type Content = DatabaseFile;
 
-    fn unit(&self) -> &'static str {
-        "database"
-    }
+    const UNIT: &'static str = "database";
 
     fn next(&mut self) -> Result<Option<Entry<DatabaseFile>>, String> {
         let Some(content) = self.next_database() else {
@@ -352,12 +349,10 @@ impl Sink<DatabaseFile> for Databases {
         let mut stored = Stored::default();
         while let Some((number, content, outcome)) = outcomes.next().await {
             match outcome {
-                Ok(effect) => stored.count(effect),
-                Err(error) if is_refused(&error) => stored.refuse(number, &content, error),
                 Err(error) if error.reason() == Some(Reason::DatabaseBusy) => {
                     stored.refuse(number, &content, busy_error(error));
                 }
-                Err(error) => return Err(error),
+                outcome => stored.record(number, &content, outcome)?,
             }
         }
         Ok(stored)

@@ -218,13 +218,8 @@ impl Sink<Line> for Definitions {
     async fn store(&self, lines: Vec<(u64, Line)>) -> Result<Stored, ClientError> {
         let mut stored = Stored::default();
         for (number, line) in lines {
-            match self.store_line(&line).await {
-                Ok(effect) => stored.count(effect),
-                Err(error) if is_refused(&error) => {
-                    stored.refuse(number, &Item::Definition(line), error)
-                }
-                Err(error) => return Err(error),
-            }
+            let outcome = self.store_line(&line).await;
+            stored.record(number, &Item::Definition(line), outcome)?;
         }
         Ok(stored)
     }

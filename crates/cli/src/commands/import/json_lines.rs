@@ -1,8 +1,6 @@
 //! Reads the JSON lines of `cirrus export` or `GET /v1/keys`, or the array of
 //! `cirrus scan -o json`, which has one element per line.
 
-use std::path::Path;
-
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -32,10 +30,6 @@ pub(super) struct JsonLines {
 }
 
 impl JsonLines {
-    pub(super) fn open(path: &Path) -> Result<Self, String> {
-        Ok(Self::new(Lines::open(path)?))
-    }
-
     pub(super) fn new(lines: Lines) -> Self {
         JsonLines {
             lines,
@@ -89,14 +83,8 @@ impl JsonLines {
             ));
         }
 
-        match self.parse_item(value) {
-            Ok(Some(item)) => Ok(Some(Entry {
-                number,
-                content: Ok(item),
-            })),
-            Ok(None) => Ok(None),
-            Err(problem) => Ok(Some(refused(number, problem))),
-        }
+        let content = self.parse_item(value).transpose();
+        Ok(content.map(|content| Entry { number, content }))
     }
 
     /// Converts a line's JSON to an item. For the first and the last line of an export, notes that
@@ -193,9 +181,7 @@ impl JsonLines {
 impl Source for JsonLines {
     type Content = Item;
 
-    fn unit(&self) -> &'static str {
-        "line"
-    }
+    const UNIT: &'static str = "line";
 
     fn next(&mut self) -> Result<Option<Entry<Item>>, String> {
         while let Some((number, line)) = self.lines.next()? {

@@ -14,7 +14,6 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use super::keys::Pair;
-use super::source::{Entry, Progress, Source};
 
 /// The first byte of a list in the library's format.
 const LIST_FORMAT: u8 = 1;
@@ -23,39 +22,8 @@ const DAY_SUFFIX: &[u8; 11] = b"_dddd-dd-dd";
 /// Floating-point numbers below this size fit into an `i64`.
 const COUNTER_LIMIT: f64 = 9.2e18;
 
-/// Converts the pairs that another source reads.
-pub(super) struct LightCloud<S> {
-    source: S,
-}
-
-impl<S> LightCloud<S> {
-    pub(super) fn new(source: S) -> Self {
-        LightCloud { source }
-    }
-}
-
-impl<S: Source<Content = Pair>> Source for LightCloud<S> {
-    type Content = Pair;
-
-    fn unit(&self) -> &'static str {
-        self.source.unit()
-    }
-
-    fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
-        let entry = self.source.next()?;
-        Ok(entry.map(|Entry { number, content }| Entry {
-            number,
-            content: content.and_then(converted),
-        }))
-    }
-
-    fn progress(&self) -> Progress {
-        self.source.progress()
-    }
-}
-
 /// Converts a list or a counter to the library's format. Other pairs stay as they are.
-fn converted(pair: Pair) -> Result<Pair, String> {
+pub(super) fn converted(pair: Pair) -> Result<Pair, String> {
     if let Some(name) = name_after(&pair.key, b"ll_") {
         let key = library_key("list", name)?.into();
         let value = list(&pair.value);

@@ -5,12 +5,14 @@
 //! storage node may hold values of deleted keys, and only the lookup nodes can tell.
 
 use std::collections::HashSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use cirrus_proto::counted;
 
 use super::keys::Pair;
+use super::lightcloud;
 use super::source::{Entry, Progress, Source};
+use crate::arguments::LightCloudOptions;
 use crate::output;
 
 /// The pairs of a storage node, without those whose keys no lookup node lists.
@@ -18,6 +20,8 @@ pub(super) struct LiveKeys<S> {
     source: S,
     listed_keys: HashSet<Box<[u8]>>,
     deleted_count: u64,
+    /// Whether lists and counters are converted to the format of the shipped library.
+    converts: bool,
 }
 
 impl<S: Source<Content = Pair>> LiveKeys<S> {
@@ -27,14 +31,14 @@ impl<S: Source<Content = Pair>> LiveKeys<S> {
     /// If any record of these files cannot be read, since its key would count as deleted.
     pub(super) fn new(
         source: S,
-        lookup_files: &[PathBuf],
+        options: &LightCloudOptions,
         open: impl Fn(&Path) -> Result<S, String>,
     ) -> Result<Self, String> {
         let mut listed_keys = HashSet::new();
-        for path in lookup_files {
+        for path in &options.lookup {
             let mut lookup_node = open(path)?;
             while let Some(Entry { number, content }) = lookup_node.next()? {
-                let unit = lookup_node.unit();
+                let unit = S::UNIT;
                 let unreadable = |problem| output::at(path, format!("{unit} {number}: {problem}"));
                 let pair = content.map_err(unreadable)?;
                 listed_keys.insert(Box::from(&pair.key[..]));
@@ -44,6 +48,7 @@ impl<S: Source<Content = Pair>> LiveKeys<S> {
             source,
             listed_keys,
             deleted_count: 0,
+            converts: options.lightcloud,
         })
     }
 
@@ -56,13 +61,14 @@ impl<S: Source<Content = Pair>> LiveKeys<S> {
 impl<S: Source<Content = Pair>> Source for LiveKeys<S> {
     type Content = Pair;
 
-    fn unit(&self) -> &'static str {
-        self.source.unit()
-    }
+    const UNIT: &'static str = S::UNIT;
 
     fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
-        while let Some(entry) = self.source.next()? {
+        while let Some(mut entry) = self.source.next()? {
             if !self.is_deleted(&entry) {
+                if self.converts {
+                    entry.content = entry.content.and_then(lightcloud::converted);
+                }
                 return Ok(Some(entry));
             }
             self.deleted_count += 1;

@@ -39,7 +39,7 @@ use self::checks::Checks;
 use self::databases::{DatabaseFiles, Databases};
 use self::json_lines::JsonLines;
 use self::keys::{Keys, Pair};
-use self::lightcloud::LightCloud;
+use self::lines::Lines;
 use self::lookup_nodes::LiveKeys;
 use self::path_pattern::PathPattern;
 use self::source::Source;
@@ -56,11 +56,11 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
             lightcloud,
             keys,
         } => {
-            let open = |path: &Path| TabSeparated::open(path, notation);
+            let open = |path: &Path| Ok(TabSeparated::new(Lines::open(path)?, notation));
             import_keys(global, &file, open, lightcloud, keys).await
         }
         ImportCommand::Json { file, keys } => {
-            let source = JsonLines::open(&file)?;
+            let source = JsonLines::new(Lines::open(&file)?);
             import_json(global, source, keys).await
         }
         ImportCommand::Redis { keys, .. } if keys.options.skip > 0 => Err(CommandError::local(
@@ -122,12 +122,8 @@ async fn import_keys<S: Source<Content = Pair>>(
         return store_keys(global, source, keys).await;
     }
 
-    let source = LiveKeys::new(source, &options.lookup, open)?;
-    if options.lightcloud {
-        store_keys(global, LightCloud::new(source), keys).await
-    } else {
-        store_keys(global, source, keys).await
-    }
+    let source = LiveKeys::new(source, &options, open)?;
+    store_keys(global, source, keys).await
 }
 
 async fn store_keys(

@@ -16,7 +16,7 @@ pub(super) async fn run<S: Source>(
     sink: impl Sink<S::Content>,
 ) -> Outcome {
     let mut signals = StopSignals::listen()?;
-    let mut summary = Summary::new(source.unit(), options, format);
+    let mut summary = Summary::new(S::UNIT, options, format);
     summary.can_skip = S::HAS_FIXED_ORDER;
 
     let mut windows = windows::read(source, options);

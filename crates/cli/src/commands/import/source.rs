@@ -3,6 +3,7 @@
 
 use cirrus_client::ClientError;
 
+use super::keys::is_refused;
 use crate::failure::CommandError;
 
 /// Maximum size of a line, record or file that is read into memory, in bytes. With the default
@@ -16,8 +17,8 @@ pub(super) trait Source: Send + 'static {
     /// Whether a later import can skip the entries that this one has stored.
     const HAS_FIXED_ORDER: bool = true;
 
-    /// Returns the word to use for an entry in messages, such as "line".
-    fn unit(&self) -> &'static str;
+    /// The word to use for an entry in messages, such as "line".
+    const UNIT: &'static str;
 
     /// Returns the next entry, or `None` after the last one. Fails if the rest of the source cannot
     /// be read.
@@ -91,13 +92,22 @@ impl Stored {
         self.refused.extend(other.refused);
     }
 
-    /// Adds the outcome of one entry.
-    pub(super) fn count(&mut self, effect: Effect) {
-        match effect {
-            Effect::Written => self.stored += 1,
-            Effect::Existing => self.existing += 1,
-            Effect::Expired => self.expired += 1,
+    /// Adds the outcome of an attempt to store one entry. Fails if the error is not the entry's
+    /// own fault.
+    pub(super) fn record(
+        &mut self,
+        number: u64,
+        content: &impl Content,
+        outcome: Result<Effect, ClientError>,
+    ) -> Result<(), ClientError> {
+        match outcome {
+            Ok(Effect::Written) => self.stored += 1,
+            Ok(Effect::Existing) => self.existing += 1,
+            Ok(Effect::Expired) => self.expired += 1,
+            Err(error) if is_refused(&error) => self.refuse(number, content, error),
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 
     /// Adds an entry that cannot be stored.

@@ -1,7 +1,5 @@
 //! Reads lines that consist of a key, a tab and a value.
 
-use std::path::Path;
-
 use super::keys::Pair;
 use super::lines::Lines;
 use super::source::{Entry, Progress, Source};
@@ -13,10 +11,6 @@ pub(super) struct TabSeparated {
 }
 
 impl TabSeparated {
-    pub(super) fn open(path: &Path, notation: Notation) -> Result<Self, String> {
-        Ok(Self::new(Lines::open(path)?, notation))
-    }
-
     pub(super) fn new(lines: Lines, notation: Notation) -> Self {
         TabSeparated { lines, notation }
     }
@@ -25,9 +19,7 @@ impl TabSeparated {
 impl Source for TabSeparated {
     type Content = Pair;
 
-    fn unit(&self) -> &'static str {
-        "line"
-    }
+    const UNIT: &'static str = "line";
 
     fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
         let Some((number, line)) = self.lines.next()? else {

@@ -277,9 +277,7 @@ impl Source for Redis {
     type Content = Item;
     const HAS_FIXED_ORDER: bool = false;
 
-    fn unit(&self) -> &'static str {
-        "key"
-    }
+    const UNIT: &'static str = "key";
 
     fn next(&mut self) -> Result<Option<Entry<Item>>, String> {
         self.number += 1;

@@ -90,9 +90,7 @@ impl TokyoCabinet {
 impl Source for TokyoCabinet {
     type Content = Pair;
 
-    fn unit(&self) -> &'static str {
-        "record"
-    }
+    const UNIT: &'static str = "record";
 
     fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
         let record = self
