@@ -184,16 +184,8 @@ impl Sink<Pair> for Keys {
 /// Removes the first pair of each key, and returns these pairs in their order.
 fn take_distinct_keys(pairs: &mut Vec<Numbered>) -> Vec<Numbered> {
     let mut seen_keys = HashSet::new();
-    let mut distinct = Vec::new();
-    for (number, pair) in std::mem::take(pairs) {
-        let is_first = seen_keys.insert(pair.key.clone());
-        if is_first {
-            distinct.push((number, pair));
-        } else {
-            pairs.push((number, pair));
-        }
-    }
-    distinct
+    let is_first = |(_, pair): &mut Numbered| seen_keys.insert(pair.key.clone());
+    pairs.extract_if(.., is_first).collect()
 }
 
 /// Returns an unconditional put for each pair that has not expired.

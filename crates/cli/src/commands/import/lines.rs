@@ -1,7 +1,7 @@
 //! Reads the lines of a file or of standard input. The length of a line is limited.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
 
 use super::source::{ENTRY_BYTES_MAX, Progress};
@@ -82,30 +82,14 @@ impl Lines {
     /// line break, which is 0 at the end of the source. A line that is too long is read to its end,
     /// but only its beginning is stored.
     fn read_line(&mut self, line: &mut Vec<u8>) -> io::Result<u64> {
-        let mut length = 0;
-        loop {
-            let buffered = match self.reader.fill_buf() {
-                Ok([]) => return Ok(length),
-                Ok(buffered) => buffered,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => return Err(error),
-            };
+        let mut beginning = self.reader.by_ref().take(self.longest);
+        let mut length = beginning.read_until(b'\n', line)? as u64;
 
-            let line_break = buffered.iter().position(|byte| *byte == b'\n');
-            let (part, consumed_bytes) = match line_break {
-                Some(index) => (&buffered[..index], index + 1),
-                None => (buffered, buffered.len()),
-            };
-            length += consumed_bytes as u64;
-            if length <= self.longest {
-                line.extend_from_slice(part);
-            }
-            self.reader.consume(consumed_bytes);
-
-            if line_break.is_some() {
-                return Ok(length);
-            }
+        let has_ended = line.pop_if(|byte| *byte == b'\n').is_some();
+        if !has_ended && length == self.longest {
+            length += self.reader.skip_until(b'\n')? as u64;
         }
+        Ok(length)
     }
 
     pub(super) fn progress(&self) -> Progress {

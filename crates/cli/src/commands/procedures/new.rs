@@ -1,6 +1,6 @@
 //! `cirrus proc new`: writes a new library and its tests from templates.
 
-use std::fs::OpenOptions;
+use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
@@ -56,11 +56,7 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
 
 /// Writes a new file. Fails if it exists already.
 pub(crate) fn write_new(file: &Path, text: &str) -> Result<(), CommandError> {
-    let written = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(file)
-        .and_then(|mut file| file.write_all(text.as_bytes()));
+    let written = File::create_new(file).and_then(|mut file| file.write_all(text.as_bytes()));
     written.map_err(|error| CommandError::local(at(file, error)))
 }
 

@@ -45,14 +45,14 @@ fn write_contents(file: &[u8], out: &mut dyn Write) -> Result<()> {
 
     let encoding_name: String =
         connection.pragma_query_value(None, "encoding", |row| row.get(0))?;
-    let encoding = if encoding_name == "UTF-8" {
-        Encoding::Utf8
-    } else {
-        writeln!(out, "PRAGMA encoding='{encoding_name}';")?;
-        Encoding::Utf16 {
-            big_endian: encoding_name.ends_with("be"),
-        }
+    let encoding = match encoding_name.as_str() {
+        "UTF-8" => Encoding::Utf8,
+        "UTF-16be" => Encoding::Utf16Be,
+        _ => Encoding::Utf16Le,
     };
+    if encoding != Encoding::Utf8 {
+        writeln!(out, "PRAGMA encoding='{encoding_name}';")?;
+    }
 
     let mut dump = Dump {
         connection: &connection,
@@ -340,16 +340,13 @@ impl Dump<'_> {
     ) -> Result<Vec<String>> {
         // This is no SELECT from a function like `pragma_table_list`, since a user's table could
         // take that name.
-        let sql = format!("PRAGMA {pragma}({})", string(table));
-        let mut statement = self.connection.prepare(&sql)?;
-        let mut rows = statement.query([])?;
-
         let mut names = Vec::new();
-        while let Some(row) = rows.next()? {
+        self.connection.pragma(None, pragma, table, |row| {
             if is_wanted(row)? {
-                names.push(row.get::<_, String>("name")?);
+                names.push(row.get("name")?);
             }
-        }
+            Ok(())
+        })?;
         Ok(names)
     }
 

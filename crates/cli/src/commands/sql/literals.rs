@@ -5,7 +5,8 @@
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Encoding {
     Utf8,
-    Utf16 { big_endian: bool },
+    Utf16Be,
+    Utf16Le,
 }
 
 /// Old versions of SQLite read numbers inexactly if their exponents are extreme. Numbers beyond
@@ -117,19 +118,9 @@ fn string_on_one_line(text: &str) -> String {
 
 /// Returns `None` if the text is not valid in its encoding.
 fn decode(stored: &[u8], encoding: Encoding) -> Option<String> {
-    let Encoding::Utf16 { big_endian } = encoding else {
-        return String::from_utf8(stored.to_vec()).ok();
-    };
-
-    let (pairs, odd_byte) = stored.as_chunks::<2>();
-    if !odd_byte.is_empty() {
-        return None;
+    match encoding {
+        Encoding::Utf8 => String::from_utf8(stored.to_vec()).ok(),
+        Encoding::Utf16Be => String::from_utf16be(stored).ok(),
+        Encoding::Utf16Le => String::from_utf16le(stored).ok(),
     }
-    let from_bytes = if big_endian {
-        u16::from_be_bytes
-    } else {
-        u16::from_le_bytes
-    };
-    let units: Vec<u16> = pairs.iter().copied().map(from_bytes).collect();
-    String::from_utf16(&units).ok()
 }

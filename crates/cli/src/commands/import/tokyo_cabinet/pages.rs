@@ -56,12 +56,8 @@ fn take_number(page: &mut &[u8]) -> Result<u64, String> {
 /// Removes `count` bytes from the beginning of the page.
 fn take_bytes<'a>(page: &mut &'a [u8], count: u64) -> Result<&'a [u8], String> {
     let available = page.len();
-    if count > available as u64 {
-        return Err(format!(
-            "is damaged: {count} bytes should follow, and there are {available}"
-        ));
-    }
-    let (taken, remaining) = page.split_at(count as usize);
-    *page = remaining;
-    Ok(taken)
+    let taken = page.split_off(..count as usize);
+    taken.ok_or_else(|| {
+        format!("is damaged: {count} bytes should follow, and there are {available}")
+    })
 }
