@@ -176,8 +176,16 @@ impl Global {
 
     /// Connects a client that waits long enough for reads of the past, or of all databases.
     pub(crate) async fn patient_client(&self) -> Result<Client, ClientError> {
+        self.client_waiting(PATIENT_TIMEOUT_MIN).await
+    }
+
+    /// Connects with a client whose requests may take at least this long.
+    pub(crate) async fn client_waiting(
+        &self,
+        timeout_min: Duration,
+    ) -> Result<Client, ClientError> {
         let client = self.client().await?;
-        Ok(client.with_timeout(client.timeout().max(PATIENT_TIMEOUT_MIN)))
+        Ok(client.with_timeout(client.timeout().max(timeout_min)))
     }
 
     /// Connects a client to the cluster that the flags name.

@@ -93,11 +93,6 @@ impl CommandError {
             .map(|(_, reason)| reason.as_str())
     }
 
-    /// Whether the request may have taken effect.
-    pub(crate) fn is_outcome_unknown(&self) -> bool {
-        self.outcome_unknown
-    }
-
     /// Marks the failure as a negative answer, for example because a condition did not hold.
     pub(crate) fn into_answer(mut self) -> Self {
         self.answer = true;

@@ -127,17 +127,14 @@ impl LibraryDirectory {
 
     /// Returns all files with Lua source, sorted by name.
     fn sources(&self) -> Result<Vec<SourceFile>, CommandError> {
-        let failed = |error: io::Error| CommandError::local(at(&self.path, error));
-
         let mut sources = Vec::new();
-        for entry in std::fs::read_dir(&self.path).map_err(failed)? {
-            let listed_path = entry.map_err(failed)?.path();
+        for listed_path in entries(&self.path, Path::is_file)? {
             // Write the path as the user would, without a leading "./".
             let path = listed_path.strip_prefix(".").unwrap_or(&listed_path);
 
             let extension = path.extension().unwrap_or_default();
             let is_source = EXTENSIONS.iter().any(|known| extension == *known);
-            if is_source && !is_hidden(path) && !is_type_definitions(path) && path.is_file() {
+            if is_source && !is_type_definitions(path) {
                 let stem = path.file_stem().unwrap_or_default();
                 sources.push(SourceFile {
                     stem: stem.to_string_lossy().into_owned(),
@@ -161,6 +158,24 @@ impl LibraryDirectory {
         );
         Failure::new(Reason::LibraryNotFound, problem).with("library", stem)
     }
+}
+
+/// Returns the entries of a directory that `is_wanted` accepts, sorted by name. Hidden entries
+/// are left out.
+pub(crate) fn entries(
+    directory: &Path,
+    is_wanted: impl Fn(&Path) -> bool,
+) -> Result<Vec<PathBuf>, CommandError> {
+    let failed = |error: io::Error| at(directory, error);
+
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(directory).map_err(failed)? {
+        paths.push(entry.map_err(failed)?.path());
+    }
+
+    paths.retain(|path| is_wanted(path) && !is_hidden(path));
+    paths.sort();
+    Ok(paths)
 }
 
 /// Whether a file's name begins with a dot. Editors and macOS leave such files beside sources.

@@ -15,7 +15,7 @@ use cirrus_sql::{FolderFiles, FolderRole, MigrationFolder, Schema};
 use cirrus_sql_evaluator::SchemasByDbname;
 
 use crate::failure::CommandError;
-use crate::library_directory::is_hidden;
+use crate::library_directory::entries;
 use crate::output::{self, at};
 
 /// Reads the schemas in a directory of libraries, sorted by file name. There may be none.
@@ -77,15 +77,13 @@ pub(crate) fn migrations_folder(
 
 /// Returns the files in a folder and in its direct subfolders, except for hidden ones.
 fn folder_files(folder: &Path) -> Result<FolderFiles, CommandError> {
-    let is_visible = |path: &Path| !file_name(path).starts_with('.');
-
     let mut paths = BTreeMap::<String, PathBuf>::new();
-    for entry in entries(folder, is_visible)? {
+    for entry in entries(folder, |_| true)? {
         if !entry.is_dir() {
             paths.insert(file_name(&entry), entry);
             continue;
         }
-        for file in entries(&entry, |path| is_visible(path) && !path.is_dir())? {
+        for file in entries(&entry, |path| !path.is_dir())? {
             paths.insert(format!("{}/{}", file_name(&entry), file_name(&file)), file);
         }
     }
@@ -154,24 +152,6 @@ fn file_name(path: &Path) -> String {
 
 fn is_sql_file(path: &Path) -> bool {
     path.is_file() && path.extension().is_some_and(|extension| extension == "sql")
-}
-
-/// Returns the entries of a directory that `is_wanted` accepts, sorted by name. Hidden entries
-/// are left out.
-fn entries(
-    directory: &Path,
-    is_wanted: impl Fn(&Path) -> bool,
-) -> Result<Vec<PathBuf>, CommandError> {
-    let failed = |error: std::io::Error| at(directory, error);
-
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(directory).map_err(failed)? {
-        paths.push(entry.map_err(failed)?.path());
-    }
-
-    paths.retain(|path| is_wanted(path) && !is_hidden(path));
-    paths.sort();
-    Ok(paths)
 }
 
 pub(crate) fn text(path: &Path) -> Result<String, CommandError> {

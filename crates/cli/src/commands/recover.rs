@@ -36,7 +36,7 @@ pub(super) async fn run(
     lost_node_ids: Vec<u64>,
     accept_data_loss: bool,
 ) -> Outcome {
-    let client = connect(global).await?;
+    let client = global.client_waiting(TIMEOUT_MIN).await?;
     let request = RecoverRequest {
         lost_node_ids,
         accept_data_loss,
@@ -72,7 +72,7 @@ fn names_all_users(torn: &TornTransactions) -> bool {
 
 /// Lists the torn transactions again. The exit status is 1 if there may be other users.
 pub(super) async fn list_torn(global: &Global, lost_since_ms: u64) -> Outcome {
-    let client = connect(global).await?;
+    let client = global.client_waiting(TIMEOUT_MIN).await?;
     let first_page = ListTornTransactions {
         lost_since_ms,
         ..Default::default()
@@ -83,11 +83,6 @@ pub(super) async fn list_torn(global: &Global, lost_since_ms: u64) -> Outcome {
     let object = json!({ "torn": torn_object(&torn) });
     output::text_or_json(global.output, &torn_lines(&torn).join("\n"), &object)?;
     Ok(success_if(names_all_users(&torn)))
-}
-
-async fn connect(global: &Global) -> Result<Client, CommandError> {
-    let client = global.client().await?;
-    Ok(client.with_timeout(client.timeout().max(TIMEOUT_MIN)))
 }
 
 async fn fetch_page(

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use cirrus_client::v1::{GetDiagnosticsRequest, GetDiagnosticsResponse};
 use cirrus_proto::json::{ToJson, array};
@@ -16,13 +15,14 @@ use super::nodes::{Answers, Nodes};
 use crate::arguments::{Format, Global};
 use crate::commands::cluster::settings;
 use crate::failure::{Outcome, success_if};
+use crate::moments::now_ms;
 use crate::output;
 
 /// The directory in the archive that has all files.
 const ROOT: &str = "cirrus-debug";
 
 pub(super) async fn run(global: &Global, file: Option<PathBuf>) -> Outcome {
-    let now_ms = UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_millis() as u64;
+    let now_ms = now_ms();
     let path = file.unwrap_or_else(|| {
         // tar takes a name with a colon for a file on another machine.
         let time = output::time(now_ms).replace([':', '-'], "");

@@ -13,13 +13,13 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cirrus_auth::ADMINISTRATOR;
-use cirrus_client::v1::IssueCertificateRequest;
-use cirrus_tls::{Files, NewKey, Tls};
+use cirrus_tls::{Files, Tls};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
 use crate::arguments::Global;
+use crate::commands::security::certificates;
 use crate::failure::CommandError;
 use crate::first_certificates::{self, UNATTENDED_LIFETIME_MS};
 use crate::output;
@@ -122,17 +122,15 @@ pub(super) fn refused(stateful_set: &str, problem: &str) -> CommandError {
 /// Prints the Secret and the ConfigMap with a new certificate, for after a rotation of the
 /// authority, or the loss of the Secret.
 pub(super) async fn print(global: &Global, stateful_set: &str) -> Result<(), CommandError> {
-    let key = NewKey::generate()?;
     let directory = TempDir::new()?;
-
-    let request = IssueCertificateRequest {
-        account: ADMINISTRATOR.to_owned(),
-        public_key: key.public.clone(),
-        ttl_ms: UNATTENDED_LIFETIME_MS,
-    };
     let client = global.client().await?;
-    let certificate = client.admin().issue_certificate(request).await?;
-    Files::at(directory.path()).install(&key, &certificate)?;
+    certificates::issue(
+        &client,
+        ADMINISTRATOR,
+        directory.path(),
+        UNATTENDED_LIFETIME_MS,
+    )
+    .await?;
 
     let items = [
         secret(stateful_set, encode(directory.path())?),

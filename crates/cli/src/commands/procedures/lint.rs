@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use cirrus_client::v1::LintWarning;
 use cirrus_lua::{LibrarySource, inspect};
 use cirrus_lua_lint::Warning;
 use cirrus_proto::json::{array, null_if_unset};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, json_object};
 use serde_json::{Value, json};
 
 use crate::arguments::Format;
@@ -39,7 +40,7 @@ impl LuaFile {
 
 struct LintedFile {
     path: String,
-    warnings: Vec<Warning>,
+    warnings: Vec<LintWarning>,
 }
 
 /// Reads a library. Its name is the file's name without the extension.
@@ -80,7 +81,7 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
         };
         linted.push(LintedFile {
             path: file.path.display().to_string(),
-            warnings,
+            warnings: warnings.into_iter().map(as_uploaded).collect(),
         });
     }
 
@@ -195,26 +196,32 @@ fn upload_refusal(name: &str, source: &[u8]) -> Option<Warning> {
     })
 }
 
-/// Formats a warning about the source with this name, as compilers do.
-pub(super) fn warning_text(name: &str, warning: &Warning) -> String {
-    let location = location(name, warning.line, warning.column.unwrap_or(0));
-    format!("{location}: {}: {}", warning.code, warning.message)
-}
-
-pub(super) fn warning_object(warning: &Warning) -> Value {
-    let column = warning.column.unwrap_or(0);
-    object(warning.line, column, warning.code, &warning.message)
-}
-
-/// Formats a position as compilers do. The column is 0 if it is unknown.
-pub(super) fn location(name: &str, line: u32, column: u32) -> String {
-    match column {
-        0 => format!("{name}:{line}"),
-        column => format!("{name}:{line}:{column}"),
+/// Gives a warning the form in which a node reports it after an upload.
+fn as_uploaded(warning: Warning) -> LintWarning {
+    LintWarning {
+        line: warning.line,
+        column: warning.column.unwrap_or(0),
+        code: warning.code.to_owned(),
+        message: warning.message,
     }
 }
 
-/// Returns a warning as JSON. The column is 0 if it is unknown.
-pub(super) fn object(line: u32, column: u32, code: &str, message: &str) -> Value {
-    json!({ "line": line, "column": null_if_unset(&column), "code": code, "message": message })
+/// Formats a warning about the source with this name, as compilers do.
+pub(super) fn warning_text(name: &str, warning: &LintWarning) -> String {
+    // A line or a column of 0 is unknown.
+    let location = match (warning.line, warning.column) {
+        (0, _) => name.to_owned(),
+        (line, 0) => format!("{name}:{line}"),
+        (line, column) => format!("{name}:{line}:{column}"),
+    };
+    format!("{location}: {}: {}", warning.code, warning.message)
+}
+
+pub(super) fn warning_object(warning: &LintWarning) -> Value {
+    json_object!(warning {
+        line,
+        column: null_if_unset(&warning.column),
+        code,
+        message
+    })
 }

@@ -115,7 +115,7 @@ async fn upload(global: &Global, request: UploadLibraryRequest) -> Outcome {
             let mut object = object(&library);
             object["active_version"] = activation.active_version.into();
             object["canary_percent"] = activation.canary_percent.into();
-            object["warnings"] = array(&answer.warnings, warning_object);
+            object["warnings"] = array(&answer.warnings, lint::warning_object);
             output::json(&object)?;
         }
     }
@@ -130,7 +130,7 @@ fn print_upload(
     let name = &library.name;
     let version = library.version;
     for warning in warnings {
-        print_warning(name, warning);
+        output::explain(format!("warning: {}", lint::warning_text(name, warning)));
     }
 
     let functions = library.functions.join(", ");
@@ -145,27 +145,6 @@ fn print_upload(
         output::line(format!("to undo: cirrus rollback {name} --from {version}"))?;
     }
     Ok(())
-}
-
-/// Prints a warning about an uploaded library.
-fn print_warning(library: &str, warning: &LintWarning) {
-    let location = match warning.line {
-        0 => library.to_owned(),
-        line => lint::location(library, line, warning.column),
-    };
-    output::explain(format!(
-        "warning: {location}: {}: {}",
-        warning.code, warning.message
-    ));
-}
-
-fn warning_object(warning: &LintWarning) -> Value {
-    lint::object(
-        warning.line,
-        warning.column,
-        &warning.code,
-        &warning.message,
-    )
 }
 
 async fn list(global: &Global) -> Outcome {

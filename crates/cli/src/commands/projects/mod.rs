@@ -10,7 +10,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use cirrus_client::v1::{
-    DefinitionKind, PromoteRequest, ReleasePlan, RollbackRequest, ShadowSettings, SourceFile,
+    DefinitionKind, PromoteRequest, ReleasePlan, ReleaseReport, RollbackRequest, ShadowSettings,
+    SourceFile,
 };
 use cirrus_client::{Client, ClientError};
 use similar::{ChangeTag, TextDiff};
@@ -47,7 +48,7 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
     let skips_sql = request.skip_checks.contains(&Check::Sql.number());
     let project = request.project.clone().unwrap_or_default();
 
-    let client = connect(global).await?;
+    let client = global.client_waiting(RELEASE_TIMEOUT_MIN).await?;
     let direction = Direction::Deploy { skips_sql };
     if let Some(wanted_calls) = arguments.shadow.shadow_calls {
         let timeout_ms = arguments.shadow.shadow_timeout.as_millis();
@@ -66,8 +67,7 @@ pub(super) async fn deploy(global: &Global, arguments: DeployArguments) -> Outco
         return deploy.run(request).await;
     }
 
-    let outcome = with_spinner(client.admin().deploy(request)).await;
-    let mut report = outcome.map_err(|error| with_advice(error, &project.name))?;
+    let mut report = await_release(client.admin().deploy(request), &project.name).await?;
     if options.dry_run
         && let Some(plan) = &mut report.plan
     {
@@ -90,9 +90,8 @@ async fn promote(global: &Global, arguments: PromoteArguments) -> Outcome {
     };
     let skips_sql = request.skip_checks.contains(&Check::Sql.number());
 
-    let client = connect(global).await?;
-    let outcome = with_spinner(client.admin().promote(request)).await;
-    let report = outcome.map_err(|error| with_advice(error, &project))?;
+    let client = global.client_waiting(RELEASE_TIMEOUT_MIN).await?;
+    let report = await_release(client.admin().promote(request), &project).await?;
     report::print(&report, Direction::Promotion { skips_sql }, global.output)
 }
 
@@ -108,9 +107,8 @@ async fn roll_back(global: &Global, arguments: RollbackArguments) -> Outcome {
         request_id: None,
     };
 
-    let client = connect(global).await?;
-    let outcome = with_spinner(client.admin().rollback(request)).await;
-    let report = outcome.map_err(|error| with_advice(error, &project))?;
+    let client = global.client_waiting(RELEASE_TIMEOUT_MIN).await?;
+    let report = await_release(client.admin().rollback(request), &project).await?;
     report::print(&report, Direction::Rollback, global.output)
 }
 
@@ -131,11 +129,6 @@ fn named_or_local(named: Option<String>) -> Result<Option<String>, CommandError>
     Ok(Manifest::read(Path::new("."))?.map(|manifest| manifest.project.name))
 }
 
-async fn connect(global: &Global) -> Result<Client, ClientError> {
-    let client = global.client().await?;
-    Ok(client.with_timeout(client.timeout().max(RELEASE_TIMEOUT_MIN)))
-}
-
 async fn with_spinner<T>(request: impl Future<Output = T>) -> T {
     let spinner =
         indicatif::ProgressBar::new_spinner().with_message("the cluster checks the release");
@@ -145,12 +138,17 @@ async fn with_spinner<T>(request: impl Future<Output = T>) -> T {
     outcome
 }
 
-fn with_advice(error: ClientError, project: &str) -> CommandError {
-    let error = CommandError::from(error);
-    if !error.is_outcome_unknown() {
-        return error;
-    }
-    error.map_message(|message| format!("{message}; see `cirrus releases {project}`"))
+/// Waits for a request that may apply a release. If its outcome is unknown, says how to find out.
+async fn await_release(
+    request: impl Future<Output = Result<ReleaseReport, ClientError>>,
+    project: &str,
+) -> Result<ReleaseReport, CommandError> {
+    with_spinner(request).await.map_err(|mut error| {
+        if error.outcome_unknown {
+            error.message += &format!("; see `cirrus releases {project}`");
+        }
+        error.into()
+    })
 }
 
 /// Notes in a plan how many lines each changed library gains and loses.

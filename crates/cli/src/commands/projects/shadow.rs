@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::releases::choose_project;
 use super::report::{self, Direction};
-use super::{with_advice, with_spinner};
+use super::{await_release, with_spinner};
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
@@ -63,8 +63,7 @@ impl ShadowedDeploy<'_> {
                 from_release,
                 ..request
             };
-            let outcome = with_spinner(admin.deploy(request)).await;
-            release = outcome.map_err(|error| with_advice(error, self.project))?;
+            release = await_release(admin.deploy(request), self.project).await?;
         }
         self.conclude(release, findings, &objections)
     }

@@ -145,7 +145,7 @@ fn certificate_holder(directory: &Path) -> Option<Holder> {
 
 /// Has the cluster issue a certificate for an account, and writes it to a directory, unless that
 /// has somebody else's. Returns the time at which it expires, in Unix milliseconds.
-async fn issue(
+pub(crate) async fn issue(
     client: &Client,
     account: &str,
     directory: &Path,

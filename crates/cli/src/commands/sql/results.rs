@@ -4,6 +4,7 @@ use std::io;
 
 use cirrus_client::ClientError;
 use cirrus_client::v1::{SqlCell, SqlColumn, SqlQueryStreamResponse, SqlResult, SqlRow, sql_cell};
+use cirrus_proto::counted;
 use cirrus_proto::json::ToJson;
 use cirrus_proto::json::sql::{results_to_json, row_to_json};
 use comfy_table::{Attribute, Cell, Table};
@@ -159,15 +160,8 @@ impl Printer {
 }
 
 fn changes(result: &SqlResult) -> String {
-    let rows = if result.affected_rows == 1 {
-        "row"
-    } else {
-        "rows"
-    };
-    format!(
-        "{} {rows} changed, last row id {}",
-        result.affected_rows, result.last_insert_rowid
-    )
+    let rows = counted(result.affected_rows, "row");
+    format!("{rows} changed, last row id {}", result.last_insert_rowid)
 }
 
 fn table(result: &SqlResult) -> Table {
@@ -212,8 +206,9 @@ fn real_text(real: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use cirrus_client::v1::SqlNull;
+
+    use super::*;
 
     #[test]
     fn json_in_parts_is_json_as_a_whole() {

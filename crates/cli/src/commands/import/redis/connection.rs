@@ -54,10 +54,15 @@ impl Connection {
         }
     }
 
+    /// Sends a command in RESP, and returns its reply, even if that is an error.
+    pub(super) fn ask(&mut self, command: &[u8]) -> Result<Reply> {
+        self.send(command)?;
+        self.read()
+    }
+
     /// Sends a command, and returns its reply. Fails if the reply is an error.
     pub(super) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Reply> {
-        self.send(&request::to_bytes(words))?;
-        match self.read()? {
+        match self.ask(&request::to_bytes(words))? {
             Reply::Error(text) => bail!("{}: {text}", words[0].as_ref().escape_ascii()),
             reply => Ok(reply),
         }

@@ -228,8 +228,7 @@ impl Redis {
     fn read_collection(&mut self, pair: &Pair, value_type: &str) -> Result<Result<Item, String>> {
         let mut is_connection_broken = false;
         let ask = async |command: Bytes| {
-            let sent = self.connection.send(&command);
-            let reply = sent.and_then(|()| self.connection.read());
+            let reply = self.connection.ask(&command);
             is_connection_broken |= reply.is_err();
             reply
         };
@@ -263,10 +262,7 @@ impl Redis {
         if !self.may_have_field_ttls {
             return Ok(false);
         }
-        let ask = |words: &[Bytes]| {
-            self.connection.send(&request::to_bytes(words))?;
-            self.connection.read()
-        };
+        let ask = |words: &[Bytes]| self.connection.ask(&request::to_bytes(words));
         let ttls = expiring_fields::check(key, commands, ask)?;
         self.may_have_field_ttls = ttls != FieldTtls::Unsupported;
         Ok(ttls == FieldTtls::Some)

@@ -43,12 +43,8 @@ fn warnings_in(info: &str) -> Vec<String> {
 }
 
 fn warning_of_notifications(connection: &mut Connection) -> Result<Option<String>> {
-    connection.send(&request::to_bytes(&[
-        "CONFIG",
-        "GET",
-        "notify-keyspace-events",
-    ]))?;
-    let reply = connection.read()?;
+    let command = request::to_bytes(&["CONFIG", "GET", "notify-keyspace-events"]);
+    let reply = connection.ask(&command)?;
 
     // Hosted servers often refuse CONFIG.
     if let Reply::Error(_) = reply {
