@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::str::FromStr;
 
 use cirrus_client::v1::SqlDatabase;
 use clap::{Args, Subcommand};
@@ -127,11 +126,10 @@ pub(crate) struct QueryArguments {
 
 impl QueryArguments {
     pub(crate) fn database(&self) -> Result<SqlDatabase, String> {
-        let arguments = DatabaseArguments {
-            name: self.name.parse()?,
+        Ok(SqlDatabase {
             dbfile: self.dbfile.unwrap_or_default(),
-        };
-        Ok(arguments.into())
+            ..parse_database(&self.name)?
+        })
     }
 }
 
@@ -295,8 +293,8 @@ pub(crate) struct ParameterArguments {
 #[derive(Debug, Args)]
 pub(crate) struct DatabaseArguments {
     /// The user who owns the database, and the database's name, as in ada/notes.
-    #[arg(value_name = "USER/DBNAME")]
-    name: DatabaseName,
+    #[arg(value_name = "USER/DBNAME", value_parser = parse_database)]
+    name: SqlDatabase,
     /// The database's dbfile number, which only SPHiveDB's clients need.
     #[arg(long, value_name = "N", default_value_t = 0)]
     dbfile: u32,
@@ -304,35 +302,22 @@ pub(crate) struct DatabaseArguments {
 
 impl From<DatabaseArguments> for SqlDatabase {
     fn from(arguments: DatabaseArguments) -> Self {
-        let DatabaseArguments {
-            name: DatabaseName { user, dbname },
-            dbfile,
-        } = arguments;
         SqlDatabase {
-            dbfile,
-            user: user.into(),
-            dbname,
+            dbfile: arguments.dbfile,
+            ..arguments.name
         }
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct DatabaseName {
-    user: String,
-    dbname: String,
-}
-
-impl FromStr for DatabaseName {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text.rsplit_once('/') {
-            Some((user, dbname)) if !user.is_empty() && !dbname.is_empty() => Ok(DatabaseName {
-                user: user.to_owned(),
-                dbname: dbname.to_owned(),
-            }),
-            _ => Err(format!("{text:?} is not USER/DBNAME, as in alice/addrbook")),
-        }
+/// Parses USER/DBNAME as a database in dbfile 0.
+fn parse_database(text: &str) -> Result<SqlDatabase, String> {
+    match text.rsplit_once('/') {
+        Some((user, dbname)) if !user.is_empty() && !dbname.is_empty() => Ok(SqlDatabase {
+            dbfile: 0,
+            user: user.to_owned().into(),
+            dbname: dbname.to_owned(),
+        }),
+        _ => Err(format!("{text:?} is not USER/DBNAME, as in alice/addrbook")),
     }
 }
 
@@ -343,10 +328,11 @@ mod tests {
 
     #[test]
     fn the_dbname_stands_behind_the_last_slash() {
-        let name: DatabaseName = "team/alice/notes".parse().unwrap();
-        assert_eq!((&*name.user, &*name.dbname), ("team/alice", "notes"));
+        let name = parse_database("team/alice/notes").unwrap();
+        assert_eq!(name.user, "team/alice");
+        assert_eq!(name.dbname, "notes");
         for text in ["alice", "/notes", "alice/", ""] {
-            assert!(text.parse::<DatabaseName>().is_err(), "{text:?}");
+            assert!(parse_database(text).is_err(), "{text:?}");
         }
     }
 }

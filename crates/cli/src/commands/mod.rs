@@ -27,6 +27,7 @@ mod version;
 
 use std::process::ExitCode;
 
+use cirrus_client::v1::expire_request::Expiry;
 use tokio::runtime::Builder;
 
 use crate::arguments::{Cli, Command, Format, Global};
@@ -81,9 +82,11 @@ pub(crate) fn run(cli: Cli, server: &'static dyn Server) -> Outcome {
         Command::DeleteUser { user, yes } => on_one_thread(keys::users::delete(&global, user, yes)),
         Command::GetMany { keys } => on_one_thread(keys::get::many(&global, keys)),
         Command::Expire { target, ttl } => {
-            on_one_thread(keys::expiry::expire(&global, target, ttl))
+            on_one_thread(keys::expiry::run(&global, target, Expiry::TtlMs(ttl)))
         }
-        Command::Persist(target) => on_one_thread(keys::expiry::persist(&global, target)),
+        Command::Persist(target) => {
+            on_one_thread(keys::expiry::run(&global, target, Expiry::Persist(true)))
+        }
         Command::Import(command) => on_one_thread(import::run(&global, command)),
         Command::Project(command) => on_one_thread(projects::run(&global, command)),
         Command::Call(arguments) => on_one_thread(procedures::call::run(&global, arguments)),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use cirrus_client::Client;
 use cirrus_client::v1::{Backup, BackupTargetStatus, CreateBackupRequest, CreateBackupResponse};
 use cirrus_proto::json::ToJson;
-use serde_json::json;
+use cirrus_proto::json_object;
 
 use super::{LINE_INTERVAL, progress_bar};
 use crate::arguments::{Format, Global};
@@ -18,29 +18,32 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// After the nodes have reported problems and no progress for this long, the command stops waiting.
 const STUCK_MAX: Duration = Duration::from_secs(30);
 
-/// Begins a backup, and returns at once.
-pub(super) async fn begin(global: &Global, request: CreateBackupRequest) -> Outcome {
-    let client = global.client().await?;
-    let CreateBackupResponse {
-        url,
-        number,
-        is_archive,
-        ..
-    } = client.admin().create_backup(request).await?;
-
-    let text = format!("Backup {number} to {url} is running: see `cirrus backup status`.");
-    let object = json!({ "url": url, "number": number, "is_archive": is_archive });
-    output::conclude(global.output, &text, &object)
-}
-
-/// Begins a backup, and describes it when it is complete.
-pub(super) async fn begin_and_wait(global: &Global, request: CreateBackupRequest) -> Outcome {
+/// Begins a backup and, unless `no_wait` is set, describes it when it is complete.
+pub(super) async fn run(global: &Global, request: CreateBackupRequest, no_wait: bool) -> Outcome {
     let client = global.client().await?;
     let begun = client.admin().create_backup(request).await?;
+    if no_wait {
+        return describe_begun(global, &begun);
+    }
+
     if begun.was_running && global.output == Format::Table {
         output::explain(format!("Backup {} was running already.", begun.number));
     }
     wait_and_describe(global, &client, &begun).await
+}
+
+/// Describes a backup that the command does not wait for.
+fn describe_begun(global: &Global, begun: &CreateBackupResponse) -> Outcome {
+    let text = format!(
+        "Backup {} to {} is running: see `cirrus backup status`.",
+        begun.number, begun.url
+    );
+    let object = json_object!(begun {
+        url,
+        number,
+        is_archive
+    });
+    output::conclude(global.output, &text, &object)
 }
 
 /// Waits for a running backup, and describes it when it is complete.

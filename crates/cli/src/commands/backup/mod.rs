@@ -29,11 +29,7 @@ pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
         } => {
             let url = url_or_archive(global, url).await?;
             let request = CreateBackupRequest { url, full, once };
-            if no_wait {
-                create::begin(global, request).await
-            } else {
-                create::begin_and_wait(global, request).await
-            }
+            create::run(global, request, no_wait).await
         }
         BackupCommand::Status => status::run(global).await,
         BackupCommand::List { url } => {

@@ -9,15 +9,7 @@ use crate::arguments::{ExpiryArgs, Format, Global};
 use crate::failure::{Outcome, success_if};
 use crate::output::{self, argument_bytes};
 
-pub(crate) async fn expire(global: &Global, arguments: ExpiryArgs, ttl_ms: u64) -> Outcome {
-    set_expiry(global, arguments, Expiry::TtlMs(ttl_ms)).await
-}
-
-pub(crate) async fn persist(global: &Global, arguments: ExpiryArgs) -> Outcome {
-    set_expiry(global, arguments, Expiry::Persist(true)).await
-}
-
-async fn set_expiry(global: &Global, arguments: ExpiryArgs, expiry: Expiry) -> Outcome {
+pub(crate) async fn run(global: &Global, arguments: ExpiryArgs, expiry: Expiry) -> Outcome {
     let condition = arguments.if_version.map(|version| WriteCondition {
         kind: Some(write_condition::Kind::IfVersion(version)),
     });

@@ -19,7 +19,13 @@ pub(crate) async fn run(global: &Global, arguments: GetArgs) -> Outcome {
     let key = argument_bytes(arguments.key);
     let answer = match arguments.at {
         Some(at_ms) => get_past(global, key.clone(), at_ms).await?,
-        None => get_present(global, key.clone(), arguments.consistency.into()).await?,
+        None => {
+            let request = GetRequest {
+                key: key.clone(),
+                consistency: ReadConsistency::from(arguments.consistency).into(),
+            };
+            global.client().await?.raw().send(request).await?
+        }
     };
 
     match global.output {
@@ -59,19 +65,6 @@ pub(super) fn print_previous(previous: &GetResponse) -> io::Result<()> {
         output::bytes(&previous.value, true)?;
     }
     Ok(())
-}
-
-async fn get_present(
-    global: &Global,
-    key: Bytes,
-    consistency: ReadConsistency,
-) -> Result<GetResponse, ClientError> {
-    let request = GetRequest {
-        key,
-        consistency: consistency.into(),
-    };
-    let client = global.client().await?;
-    client.raw().send(request).await
 }
 
 /// Reads a key's past value, and returns what a plain get would have answered then.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Certificate, Method, StatusCode};
+use reqwest::{Certificate, RequestBuilder, StatusCode};
 use serde_json::Value;
 
 use crate::failure::CommandError;
@@ -59,12 +59,6 @@ impl From<ApiError> for CommandError {
     }
 }
 
-/// The body of a request.
-struct Body<'a> {
-    content_type: &'a str,
-    object: &'a Value,
-}
-
 fn read_account_file(name: &str) -> Result<String, ApiError> {
     let path = format!("{ACCOUNT_DIRECTORY}/{name}");
     std::fs::read_to_string(&path)
@@ -111,7 +105,7 @@ impl Api {
 
     /// Returns an object of a kind such as "Secret", or `None` if it does not exist.
     pub(super) async fn get(&self, kind: &str, name: &str) -> Result<Option<Value>, ApiError> {
-        match self.send(Method::GET, &self.url(kind, name), None).await {
+        match send(self.client.get(self.url(kind, name))).await {
             Ok(object) => Ok(Some(object)),
             Err(error) if error.status == Some(StatusCode::NOT_FOUND) => Ok(None),
             Err(error) => Err(error),
@@ -150,11 +144,8 @@ impl Api {
         let name = object["metadata"]["name"].as_str().unwrap_or_default();
         let url = self.url(kind, name) + query;
 
-        let body = Body {
-            content_type,
-            object,
-        };
-        self.send(Method::PATCH, &url, Some(body)).await
+        let request = self.client.patch(url).header(CONTENT_TYPE, content_type);
+        send(request.body(object.to_string())).await
     }
 
     fn url(&self, kind: &str, name: &str) -> String {
@@ -169,28 +160,19 @@ impl Api {
             kind.to_lowercase()
         )
     }
+}
 
-    async fn send(
-        &self,
-        method: Method,
-        url: &str,
-        body: Option<Body<'_>>,
-    ) -> Result<Value, ApiError> {
-        // The token is read each time, since Kubernetes replaces it before it expires.
-        let token = read_account_file("token")?;
-        let mut request = self.client.request(method, url).bearer_auth(token.trim());
-        if let Some(body) = body {
-            request = request
-                .header(CONTENT_TYPE, body.content_type)
-                .body(body.object.to_string());
-        }
+/// Sends a request with the token of the pod's account, and returns the answer's JSON.
+async fn send(request: RequestBuilder) -> Result<Value, ApiError> {
+    // The token is read each time, since Kubernetes replaces it before it expires.
+    let token = read_account_file("token")?;
+    let request = request.bearer_auth(token.trim());
 
-        let answer = request.send().await.map_err(ApiError::local)?;
-        let status = answer.status();
-        let bytes = answer.bytes().await.map_err(ApiError::local)?;
-        if !status.is_success() {
-            return Err(ApiError::from_answer(status, &bytes));
-        }
-        serde_json::from_slice(&bytes).map_err(ApiError::local)
+    let answer = request.send().await.map_err(ApiError::local)?;
+    let status = answer.status();
+    let bytes = answer.bytes().await.map_err(ApiError::local)?;
+    if !status.is_success() {
+        return Err(ApiError::from_answer(status, &bytes));
     }
+    serde_json::from_slice(&bytes).map_err(ApiError::local)
 }

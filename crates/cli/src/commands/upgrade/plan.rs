@@ -116,23 +116,17 @@ async fn check_node(client: &Client, step: &Step<'_>) -> Result<RestartNodeRespo
     })
 }
 
-/// Asks a node to restart. The inner error has the reasons why the cluster cannot spare it yet.
+/// Asks a node to restart. Returns the reasons why the cluster cannot spare it yet, if there are
+/// any.
 pub(super) async fn request_restart(
     client: &Client,
     step: &Step<'_>,
-) -> Result<Result<(), Vec<String>>, CommandError> {
+) -> Result<Vec<String>, CommandError> {
     let request = RestartNodeRequest {
         node_id: step.node_id(),
         starts: step.details.starts,
         dry_run: false,
     };
-    match client
-        .admin()
-        .restart_node(&step.member.address, request)
-        .await
-    {
-        Ok(answer) if answer.obstacles.is_empty() => Ok(Ok(())),
-        Ok(answer) => Ok(Err(answer.obstacles)),
-        Err(error) => Err(error.into()),
-    }
+    let answer = client.admin().restart_node(&step.member.address, request);
+    Ok(answer.await?.obstacles)
 }

@@ -33,6 +33,17 @@ enum Progress {
     Waiting(String),
 }
 
+impl Progress {
+    /// A wait is over when no obstacles are left.
+    fn of(obstacles: &[String]) -> Progress {
+        if obstacles.is_empty() {
+            Progress::Done
+        } else {
+            Progress::Waiting(obstacles.join("; "))
+        }
+    }
+}
+
 /// A roll that is under way.
 struct Roll<'a> {
     client: &'a Client,
@@ -121,10 +132,7 @@ impl Roll<'_> {
                 return Ok(Progress::Waiting(problem));
             }
 
-            Ok(match request_restart(self.client, step).await? {
-                Ok(()) => Progress::Done,
-                Err(obstacles) => Progress::Waiting(obstacles.join("; ")),
-            })
+            Ok(Progress::of(&request_restart(self.client, step).await?))
         })
         .await
     }
@@ -224,11 +232,7 @@ impl Roll<'_> {
             check_versions(&reports, &plan.version)?;
             level = reports.feature_level();
 
-            let problems = reports.problems();
-            if problems.is_empty() {
-                return Ok(Progress::Done);
-            }
-            Ok(Progress::Waiting(problems.join("; ")))
+            Ok(Progress::of(&reports.problems()))
         });
         settled.await.map_err(|error| {
             error.map_message(|cause| format!("the restarts are done, but {cause}"))
