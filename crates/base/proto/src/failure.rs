@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use tokio::task::JoinError;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
@@ -250,6 +251,13 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
+
+/// A task that has panicked or was cancelled is an error in the node itself.
+impl From<JoinError> for Failure {
+    fn from(error: JoinError) -> Self {
+        Failure::internal(error)
+    }
+}
 
 /// Converts a failure to the protobuf message that some responses contain, for example those of a
 /// pipeline.

@@ -59,9 +59,7 @@ impl AccessControl {
             && !password.is_empty()
         {
             let plain = std::mem::take(password);
-            *password = threads::spawn_blocking(move || password::hash(&plain))
-                .await
-                .map_err(Failure::internal)??;
+            *password = threads::spawn_blocking(move || password::hash(&plain)).await??;
         }
 
         let apply = |access: &mut StoredAccess| {

@@ -99,8 +99,7 @@ async fn on_files<T: Send + 'static>(
 ) -> Result<T, Failure> {
     let tls = tls.clone();
     threads::spawn_blocking(move || work(&tls))
-        .await
-        .map_err(Failure::internal)?
+        .await?
         .map_err(Failure::internal)
 }
 

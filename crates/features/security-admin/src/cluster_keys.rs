@@ -108,9 +108,7 @@ pub(crate) async fn on_disk<T: Send + 'static>(
         work(&*disk, &path)
             .map_err(|error| Failure::internal(format!("{}: {error}", path.display())))
     };
-    threads::spawn_blocking(work)
-        .await
-        .map_err(Failure::internal)?
+    threads::spawn_blocking(work).await?
 }
 
 /// Replaces a file durably, and creates its directory if necessary.

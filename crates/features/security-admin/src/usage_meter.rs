@@ -138,7 +138,7 @@ impl UsageMeter {
     async fn measure_all_users(&self, shard: Arc<Shard>) -> Result<(), Failure> {
         let evaluators = self.path.evaluators.clone();
         let measuring = threads::spawn_blocking(move || evaluators.stored().measure(&shard));
-        measuring.await.map_err(Failure::internal)?
+        measuring.await?
     }
 
     /// Measures those of the users who may have data in the shard.
@@ -155,7 +155,7 @@ impl UsageMeter {
         let evaluators = self.path.evaluators.clone();
         let measuring =
             threads::spawn_blocking(move || evaluators.stored().measure_users(&shard, &users));
-        measuring.await.map_err(Failure::internal)?
+        measuring.await?
     }
 
     /// Measures a user, if this node leads its shard.

@@ -143,7 +143,7 @@ fn examine_replicas(
         block_cache_bytes: BLOCK_CACHE_BYTES,
         ..StorageConfig::default()
     };
-    let resources = SharedResources::new(config).map_err(Failure::internal)?;
+    let resources = SharedResources::new(config)?;
 
     let mut damaged_paths = Vec::new();
     for (shard_id, replica) in replicas {

@@ -44,7 +44,7 @@ impl IdentityFile {
         disk: Arc<dyn Disk>,
         data_dir: PathBuf,
     ) -> Result<(Arc<IdentityFile>, Option<NodeIdentity>), Failure> {
-        create_directory(&*disk, &data_dir).map_err(Failure::internal)?;
+        create_directory(&*disk, &data_dir)?;
         let mut identity = load(&*disk, &data_dir)?;
         let start_migrates = identity.as_mut().is_some_and(migrate_identity);
         let file = IdentityFile {
@@ -95,9 +95,7 @@ impl IdentityFile {
             };
             store(&*disk, &data_dir, &changed)
         };
-        threads::spawn_blocking(change)
-            .await
-            .map_err(Failure::internal)?
+        threads::spawn_blocking(change).await?
     }
 }
 

@@ -478,7 +478,7 @@ pub async fn read_page(
     let pinned = shard.state().pin();
     let reading = threads::spawn_blocking(move || {
         let snapshot = pinned.snapshot();
-        let applied = snapshot.applied().map_err(Failure::internal)?;
+        let applied = snapshot.applied()?;
         let applied_index = applied.log_id.map_or(0, |id| id.index);
         let view = SealedView(&snapshot);
         let head = ShardHead::load(&view)?;
@@ -490,13 +490,11 @@ pub async fn read_page(
             [user] if request.may_seek && head.has_tag_index() => {
                 UserView::new(&view, &head, user).scan(table, &request.start, None, &mut visit)?;
             }
-            _ => snapshot
-                .scan_once(table, &request.start, &mut visit)
-                .map_err(Failure::internal)?,
+            _ => snapshot.scan_once(table, &request.start, &mut visit)?,
         }
         Ok((builder.page, builder.scanned_bytes))
     });
-    reading.await.map_err(Failure::internal)?
+    reading.await?
 }
 
 /// Collects the entries of a scan that a request asks for.

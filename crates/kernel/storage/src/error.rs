@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use cirrus_proto::Failure;
 use nix::errno::Errno;
 
 /// How the text of [`StorageError::Damaged`] begins.
@@ -32,6 +33,13 @@ pub enum StorageError {
     /// The log was closed.
     #[error("storage is closed")]
     Closed,
+}
+
+/// For a request, every failure of storage is an error in the node itself.
+impl From<StorageError> for Failure {
+    fn from(error: StorageError) -> Self {
+        Failure::internal(error)
+    }
 }
 
 impl StorageError {

@@ -239,7 +239,7 @@ impl Archive {
         let bytes = if base.has_tag_index {
             let file_name = name.clone();
             let encoding = threads::spawn_blocking(move || blocks::encode(&file_name, table, page));
-            let file = encoding.await.map_err(Failure::internal)?;
+            let file = encoding.await?;
             self.write_encoded(&name, file).await?
         } else {
             self.write(&name, page).await?
@@ -279,7 +279,7 @@ impl Archive {
             }
             Ok(pairs)
         });
-        decoding.await.map_err(Failure::internal)?
+        decoding.await?
     }
 
     /// Returns a chunk's blocks; `None` if the chunk is to be read whole.

@@ -98,7 +98,7 @@ impl Stores {
             None => {
                 let url = url.clone();
                 let opening = threads::spawn_blocking(move || location::open(&url));
-                opening.await.map_err(Failure::internal)??
+                opening.await??
             }
         };
         Ok(Archive {
@@ -612,9 +612,8 @@ impl Archive {
         };
 
         let file_name = name.to_owned();
-        let decoded = threads::spawn_blocking(move || format::decode(&file_name, &contents))
-            .await
-            .map_err(Failure::internal)?;
+        let decoded =
+            threads::spawn_blocking(move || format::decode(&file_name, &contents)).await?;
         decoded.map_err(|unreadable| match unreadable {
             format::Unreadable::Damaged(problem) => self.damaged(name, problem),
             // Damage would be skipped, or repaired by writing over the file.

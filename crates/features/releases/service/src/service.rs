@@ -202,9 +202,7 @@ impl Releases {
         deadline: Instant,
     ) -> Result<ListReleasesResponse, Failure> {
         let catalog = self.snapshot(deadline).await?;
-        threads::spawn_blocking(move || releases::list(&Committed(&catalog), &project))
-            .await
-            .map_err(Failure::internal)?
+        threads::spawn_blocking(move || releases::list(&Committed(&catalog), &project)).await?
     }
 
     /// Returns a project's latest shadow. Fails like [`Self::list`].
@@ -215,9 +213,7 @@ impl Releases {
     ) -> Result<Option<Shadow>, Failure> {
         let catalog = self.snapshot(deadline).await?;
         let find = move || releases::shadows::find(&Committed(&catalog), &project);
-        let stored = threads::spawn_blocking(find)
-            .await
-            .map_err(Failure::internal)??;
+        let stored = threads::spawn_blocking(find).await??;
         Ok(stored.map(|shadow| Shadow {
             running: shadow.runs_at(self.path.cluster.now_ms()),
             ..shadow
@@ -290,7 +286,7 @@ impl Releases {
             quarantine.run(&Suspect::definition(&code), || previewer.run())?
         });
         match tokio::time::timeout_at(deadline, task).await {
-            Ok(ended) => ended.map_err(Failure::internal)?,
+            Ok(ended) => ended?,
             Err(_) => Err(Failure::new(
                 Reason::DeadlineExceeded,
                 "the request timed out before the release was checked; retry with a longer timeout",

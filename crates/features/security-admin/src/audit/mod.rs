@@ -185,8 +185,7 @@ impl AuditLog {
 
         let write = move || files.write(to_write, now_ms, prunes).map(|()| has_events);
         threads::spawn_blocking(write)
-            .await
-            .map_err(Failure::internal)?
+            .await?
             .map_err(Failure::internal)
     }
 
@@ -235,14 +234,12 @@ impl AuditLog {
         let _listening = wants_all_decisions.then(|| rights.audit().listen());
         let since_ms = request.since_ms;
         let listed = threads::spawn_blocking(move || files.list(since_ms))
-            .await
-            .map_err(Failure::internal)?
+            .await?
             .map_err(Failure::internal)?;
 
         for file in listed {
             let events = threads::spawn_blocking(move || file.read())
-                .await
-                .map_err(Failure::internal)?
+                .await?
                 .map_err(Failure::internal)?;
             send_wanted(&events).await?;
         }

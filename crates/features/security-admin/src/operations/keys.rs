@@ -64,7 +64,7 @@ cirrus_gateway::handlers! {
             // In a task of its own, so that the users' names are deleted even if the client leaves.
             let erasure = security.erasure().clone();
             let erasing = tokio::spawn(async move { erasure.erase_users(request).await });
-            erasing.await.map_err(Failure::internal)?
+            erasing.await?
         };
 }
 

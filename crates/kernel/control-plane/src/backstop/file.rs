@@ -76,7 +76,7 @@ impl QuarantineFile {
         let list = IncidentList {
             incidents: current.all().to_vec(),
         };
-        replace_file(&*self.disk, &self.path, &seal(&list)).map_err(Failure::internal)?;
+        replace_file(&*self.disk, &self.path, &seal(&list))?;
         *stored = current;
         Ok(())
     }

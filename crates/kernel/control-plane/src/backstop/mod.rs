@@ -137,9 +137,7 @@ impl Backstop {
 
     async fn store(&self) -> Result<(), Failure> {
         let file = self.file.clone();
-        threads::spawn_blocking(move || file.store())
-            .await
-            .map_err(Failure::internal)?
+        threads::spawn_blocking(move || file.store()).await?
     }
 
     /// Merges this node's incidents with those of each other node.

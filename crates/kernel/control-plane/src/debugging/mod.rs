@@ -125,7 +125,7 @@ impl Debugging {
 
         let telemetry = self.telemetry()?;
         let collecting = threads::spawn_blocking(move || telemetry.diagnostics());
-        let mut response = collecting.await.map_err(Failure::internal)??;
+        let mut response = collecting.await??;
 
         // The warnings quote the status, so it is redacted first.
         let mut status = self.surveyor.shared_survey().await.merged();

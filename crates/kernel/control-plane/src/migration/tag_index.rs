@@ -50,7 +50,7 @@ impl Task for TagIndexBackfill {
             shards.retain(|_, shard| !is_indexed(shard).unwrap_or(false));
             shards
         });
-        let due_shards = checking.await.map_err(Failure::internal)?;
+        let due_shards = checking.await?;
 
         for (shard_id, shard) in due_shards {
             match backfill(&shard).await {

@@ -189,7 +189,7 @@ impl LayoutEditor {
                 let _permit = permit;
                 change(&mut draft).map(|answer| (answer, draft))
             });
-            let changed = changing.await.map_err(Failure::internal)?;
+            let changed = changing.await?;
 
             let result = match changed {
                 Err(failure) => Err(failure),

@@ -153,9 +153,7 @@ impl RecoveryPeers {
     /// been stopped must be started again even if the caller leaves.
     async fn force_members(&self, shard_id: u32, members: Membership) -> Result<(), Failure> {
         let replication = self.path.replication.clone();
-        tokio::spawn(async move { replication.force_members(shard_id, members).await })
-            .await
-            .map_err(Failure::internal)?
+        tokio::spawn(async move { replication.force_members(shard_id, members).await }).await?
     }
 
     /// On the catalog's leader: removes the lost nodes. That takes two changes, since only a node

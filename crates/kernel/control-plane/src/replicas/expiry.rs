@@ -65,7 +65,7 @@ impl Task for ExpirySweep {
             shards.retain(|_, shard| shard.leads() && is_due(shard, &limits).unwrap_or(true));
             shards
         });
-        let due_shards = checking.await.map_err(Failure::internal)?;
+        let due_shards = checking.await?;
 
         // The shards take turns, so that one with a backlog does not starve the others.
         let mut next = Next::Period;

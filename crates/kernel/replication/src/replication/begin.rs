@@ -322,5 +322,5 @@ async fn reopen_if_needed(state: Arc<ShardState>) -> Result<Option<String>, Fail
         Err(error @ StorageError::Damaged(_)) => Ok(Some(error.to_string())),
         Err(error) => Err(Failure::internal(error)),
     });
-    reopening.await.map_err(Failure::internal)?
+    reopening.await?
 }

@@ -154,7 +154,7 @@ impl Replication {
         peers.recall(records);
 
         // Remove snapshots that are left over from an earlier run of the node.
-        remove_directory(&**disk, &config.data_dir.join("snapshots")).map_err(Failure::internal)?;
+        remove_directory(&**disk, &config.data_dir.join("snapshots"))?;
 
         let (handover_sender, handovers) = mpsc::unbounded_channel();
         let context = ShardContext {

@@ -89,9 +89,7 @@ impl Shard {
         let log = self.log.clone();
         let indexes = purged_index + 1..remembered.index;
         let searching = move || find_position(&log, remembered.shard_id, indexes);
-        let found = threads::spawn_blocking(searching)
-            .await
-            .map_err(Failure::internal)??;
+        let found = threads::spawn_blocking(searching).await??;
         Ok(found.unwrap_or(remembered))
     }
 
@@ -172,9 +170,7 @@ async fn read_applied(
         }
         read(&log, &cursor, applied)
     };
-    threads::spawn_blocking(reading)
-        .await
-        .map_err(Failure::internal)?
+    threads::spawn_blocking(reading).await?
 }
 
 /// Returns the part of a batch that follows a cursor.
@@ -209,7 +205,7 @@ fn find_position(
     let mut clock_ms = 0;
 
     for index in indexes.take(SEARCHED_MAX) {
-        let entries = log.read(index..index + 1, 0).map_err(Failure::internal)?;
+        let entries = log.read(index..index + 1, 0)?;
         // The log may have been purged again.
         let Some(encoded) = entries.first().filter(|encoded| encoded.index == index) else {
             return Ok(None);
@@ -264,7 +260,7 @@ fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
     let mut skipped = 0;
     for index in (0..=cursor.index).rev().take(COMPARED_MAX) {
         // A read returns at least one entry, even with a size limit of 0.
-        let entries = log.read(index..index + 1, 0).map_err(Failure::internal)?;
+        let entries = log.read(index..index + 1, 0)?;
         let Some(encoded) = entries.first() else {
             break;
         };
@@ -312,7 +308,7 @@ fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
 }
 
 pub(super) fn proposal_in(encoded: &EncodedEntry) -> Result<Option<Proposal>, Failure> {
-    match encoded.decode().map_err(Failure::internal)?.payload {
+    match encoded.decode()?.payload {
         Some(entry::Payload::Proposal(bytes)) => {
             Proposal::decode(bytes).map(Some).map_err(Failure::internal)
         }
@@ -331,9 +327,7 @@ fn is_history(proposal: &Proposal) -> bool {
 /// Reads the proposals that have taken effect after a cursor, up to the index `applied` at most.
 fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, Failure> {
     let first_index = cursor.index + 1;
-    let entries = log
-        .read(first_index..applied + 1, READ_BYTES)
-        .map_err(Failure::internal)?;
+    let entries = log.read(first_index..applied + 1, READ_BYTES)?;
 
     let is_purged = entries
         .first()

@@ -204,7 +204,7 @@ impl Shard {
         splits: Arc<Splits>,
     ) -> Result<Arc<Shard>, Failure> {
         // An fsync here would hold up a thread that carries heartbeats, and each start of a node.
-        create_scratch_directory(&**state.disk(), &snapshots).map_err(Failure::internal)?;
+        create_scratch_directory(&**state.disk(), &snapshots)?;
 
         // The storage, in the form that openraft uses.
         let applied = Arc::new(AppliedIndex::default());

@@ -39,7 +39,7 @@ impl Shard {
     ) -> Result<T, Failure> {
         let state = self.state.clone();
         let reading = threads::spawn_blocking(move || read(&StateView(&state)));
-        reading.await.map_err(Failure::internal)?
+        reading.await?
     }
 
     /// Like [`Self::read_state`], in a transaction at the shard's time. Its writes are discarded.

@@ -33,10 +33,7 @@ impl Shard {
 
         let mut read_bytes = 0;
         while !unread.is_empty() {
-            let entries = self
-                .log
-                .read(unread.clone(), READ_BYTES)
-                .map_err(Failure::internal)?;
+            let entries = self.log.read(unread.clone(), READ_BYTES)?;
             let is_purged = entries
                 .first()
                 .is_none_or(|first| first.index != unread.start);

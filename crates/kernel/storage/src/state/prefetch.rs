@@ -275,7 +275,7 @@ impl ShardState {
         let mut loaded_bytes = 0;
         if left.len() > 1 {
             let loading = self.run_on_pool(user, Duration::ZERO, |state| state.load_quick(left));
-            let quick = loading.await?.map_err(Failure::internal)?;
+            let quick = loading.await??;
             left = quick.slow;
             loaded_bytes = quick.loaded_bytes;
         }
@@ -293,7 +293,7 @@ impl ShardState {
             let Some(loaded) = in_flight.next().await else {
                 return Ok(loaded_bytes);
             };
-            loaded_bytes += loaded?.map_err(Failure::internal)?;
+            loaded_bytes += loaded??;
         }
     }
 

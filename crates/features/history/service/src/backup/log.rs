@@ -200,7 +200,7 @@ impl Round {
         let Some(ended) = progress.merging.try_join_next() else {
             return Ok(log);
         };
-        match ended.map_err(Failure::internal)? {
+        match ended? {
             Ok(rest) => progress.small_segments.put_back(rest),
             // No restore gets past that file, so the log is as broken as by a gap.
             Err(failure) if failure.reason == Reason::ArchiveDamaged => {

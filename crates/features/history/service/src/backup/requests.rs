@@ -384,7 +384,7 @@ impl Backups {
             drop(permit);
             marker
         });
-        reading.await.map_err(Failure::internal)?
+        reading.await?
     }
 
     /// Returns where the cluster writes, and how far it is.

@@ -48,7 +48,7 @@ cirrus_gateway::handlers! {
                 let _permits = permits;
                 meter.run_sql(query).inspect(|answer| meter.charge_answer(answer.encoded_len()))
             };
-            let running = async { threads::spawn_blocking(run).await.map_err(Failure::internal)? };
+            let running = async { threads::spawn_blocking(run).await? };
             gateway.stopping.or(running).await
         };
     v1::RestoreUsersRequest => stream, Need::Right(Action::Backup),

@@ -341,7 +341,7 @@ impl UserRestore {
             desired.compare_rows(&present_data, &mut difference, limits, &quarantine);
             Ok(difference)
         });
-        comparing.await.map_err(Failure::internal)?
+        comparing.await?
     }
 
     /// Gives one user the desired data, in several attempts if necessary. Returns how the data

@@ -55,14 +55,10 @@ impl Shard {
 
         let log = self.log.clone();
         let search = move || {
-            let entries = log
-                .read(indexes.clone(), SEARCHED_BYTES_MAX)
-                .map_err(Failure::internal)?;
+            let entries = log.read(indexes.clone(), SEARCHED_BYTES_MAX)?;
             Ok(are_all(&entries, &indexes) && none_changes(&entries, &watched)?)
         };
-        threads::spawn_blocking(search)
-            .await
-            .map_err(Failure::internal)?
+        threads::spawn_blocking(search).await?
     }
 }
 
