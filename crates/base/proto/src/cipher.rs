@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::internal::v1::{Table, UserGeneration};
-use crate::{Failure, Reason};
+use crate::{Failure, refused};
 
 /// The first bytes of a sealed value. No protobuf message and no stored page begins with them.
 pub const SEALED_MARK: &[u8] = b"\xff\xffC";
@@ -22,8 +22,7 @@ pub fn is_sealed(stored: &[u8]) -> bool {
 
 /// Returns the error for a sealed value on a node that does not encrypt.
 pub fn no_cipher() -> Failure {
-    Failure::new(
-        Reason::ChangeRefused,
+    refused(
         "the data is encrypted, but this node has no key ring with the encryption keys; see \
          docs/security/encryption.md",
     )

@@ -291,6 +291,11 @@ impl From<crate::v1::Failure> for Failure {
     }
 }
 
+/// Returns the failure of a change that the cluster's state does not allow.
+pub fn refused(text: impl Into<String>) -> Failure {
+    Failure::new(Reason::ChangeRefused, text)
+}
+
 /// Returns the message of a failure that a bug in Cirrus has caused.
 fn bug_report(detail: impl fmt::Display) -> String {
     format!(

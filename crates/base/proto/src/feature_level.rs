@@ -3,7 +3,7 @@
 //! A node never works below [`MIN`], so only behaviour of a higher level needs to ask for the
 //! [`ClusterLevel`]. `migration` in `cirrus-control-plane` brings older data to that level.
 
-use crate::{Failure, Reason};
+use crate::{Failure, Reason, refused};
 
 /// The lowest level at which this program works. It is that of the previous release, version 0.4,
 /// from which a rolling upgrade begins.
@@ -66,7 +66,7 @@ impl ClusterLevel {
             "this request needs feature level {needed}, and the cluster is still at level {level}; \
              finish the rolling upgrade first (see `cirrus upgrade status`)"
         );
-        Err(Failure::new(Reason::ChangeRefused, text))
+        Err(refused(text))
     }
 }
 

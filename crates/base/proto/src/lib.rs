@@ -56,7 +56,7 @@ pub use caller::{OwnedPrincipal, Principal};
 pub use causes::{message_with_causes, with_causes};
 pub use counted::{counted, size};
 pub use envelopes::{mismatched_reply, unexpected_reply};
-pub use failure::Failure;
+pub use failure::{Failure, refused};
 pub use hex::{from_hex, hex};
 pub use reason::{Advice, PROCEDURE_CODES, Reason, code_name};
 pub use redis_batch::is_redis_batch;

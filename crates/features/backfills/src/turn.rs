@@ -7,7 +7,7 @@ use cirrus_kv::{Transaction, backfill_marks, users};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{BackfillEffect, BackfillOutcome, Command, RunBackfill, reply};
 use cirrus_proto::v1::{self, BackfillState, CallRequest, DryRun};
-use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_proto::{Failure, Principal, refused};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Evaluated, Outcome};
 
@@ -191,7 +191,7 @@ fn turn_after_end(
     if end.is_some_and(|end| end.is_cancelled) {
         let text = "the backfill had been cancelled before the cluster was recovered, and cannot \
                     be resumed; cancel it again with `cirrus jobs cancel`";
-        let failure = Failure::new(Reason::ChangeRefused, text);
+        let failure = refused(text);
         return Ok(Some(Turn::failed(&failure.into())));
     }
 

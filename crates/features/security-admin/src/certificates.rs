@@ -14,7 +14,7 @@ use cirrus_proto::v1::{
     EnrollRequest, InviteNodeRequest, InviteNodeResponse, IssueCertificateRequest,
     IssuedCertificate, NodeSecurity, RotateAuthorityRequest, RotateAuthorityResponse,
 };
-use cirrus_proto::{Failure, Reason, time};
+use cirrus_proto::{Failure, Reason, refused, time};
 use cirrus_routing::RequestPath;
 use cirrus_tls::{Authority, Certificate, Holder, NewKey, Order, Tls, invitation};
 use tokio::time::Instant;
@@ -51,10 +51,6 @@ struct Rotated {
     /// 2 while the previous authority is still trusted, and 1 afterwards.
     trusted_authorities: u32,
     token_key_number: u32,
-}
-
-fn refused(text: impl Into<String>) -> Failure {
-    Failure::new(Reason::ChangeRefused, text)
 }
 
 fn authority_in(secrets: &StoredSecrets) -> Result<Authority, Failure> {

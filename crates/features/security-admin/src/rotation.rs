@@ -12,7 +12,7 @@ use cirrus_proto::v1::{
     ConfirmSavedKeyRequest, ConfirmSavedKeyResponse, ForgetClusterKeyRequest,
     ForgetClusterKeyResponse, GetSecurityStatusResponse, RotateClusterKeysResponse,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 use cirrus_routing::REQUEST_TIMEOUT;
 use tokio::time::Instant;
 
@@ -49,7 +49,7 @@ fn check_erased_count(erased: usize) -> Result<(), Failure> {
          erased. `cirrus delete-user` still deletes a user's data, but not from backups. To erase \
          more users, {WAY_OUT}"
     );
-    Err(Failure::new(Reason::ChangeRefused, text)
+    Err(refused(text)
         .with("field", "users")
         .with("actual", erased)
         .with("limit", ERASED_MAX))
@@ -203,8 +203,7 @@ impl KeyRings {
 
     pub(crate) fn key_ring(&self) -> Result<std::sync::Arc<cirrus_encryption::KeyRing>, Failure> {
         self.evaluators.rights().keys().ring()?.ok_or_else(|| {
-            Failure::new(
-                Reason::ChangeRefused,
+            refused(
                 "this command requires encryption at rest, which is disabled; to enable it, \
                  restore a backup into a new cluster that encrypts (docs/security/encryption.md)",
             )

@@ -10,7 +10,7 @@ use cirrus_platform::Disk;
 use cirrus_platform::tasks::{Cadence, Next};
 use cirrus_proto::internal::v1::{Caller, StoredKeyRing, WrappedKeyRing};
 use cirrus_proto::v1::{HealthFinding, NodeDetails, NodeSecurity};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 use cirrus_routing::RequestPath;
 use parking_lot::Mutex;
 
@@ -129,8 +129,7 @@ impl SecurityState {
         wrapped: &WrappedKeyRing,
     ) -> Result<StoredKeyRing, Failure> {
         let Some((keys, _)) = &self.config.encryption else {
-            return Err(Failure::new(
-                Reason::ChangeRefused,
+            return Err(refused(
                 "encryption at rest is disabled on this node; set `encryption.key_dir` or \
                  `encryption.key_command` to read encrypted backups",
             ));

@@ -6,7 +6,7 @@ use cirrus_proto::internal::v1::{StoredAccess, StoredAccount};
 use cirrus_proto::name::is_name;
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::{Quota, Role, SetAccount};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 use prost::Message as _;
 
 use crate::policy::BUILT_IN;
@@ -21,10 +21,6 @@ pub(crate) const ROLES_MAX: usize = 32;
 const USER_BYTES_MAX: usize = 4096;
 /// The epoch of the first administrator, which `cirrus cert init` writes into its certificate.
 pub const FIRST_EPOCH: u64 = 1;
-
-fn refused(text: impl Into<String>) -> Failure {
-    Failure::new(Reason::ChangeRefused, text)
-}
 
 /// Returns the record after a change. The password in `SetAccount` must already be a hash.
 ///

@@ -2,11 +2,6 @@
 
 use cirrus_proto::{Failure, Reason};
 
-/// Returns the failure of a change that the cluster's state does not allow.
-pub(crate) fn refused(text: impl Into<String>) -> Failure {
-    Failure::new(Reason::ChangeRefused, text)
-}
-
 /// Returns the failure of a node that does not fit its cluster or its data directory.
 pub(crate) fn conflict(text: String) -> Failure {
     Failure::new(Reason::NodeConflict, text)

@@ -6,7 +6,7 @@ use std::io;
 use std::process::{Command, Stdio};
 
 use cirrus_control_plane::{InstalledProgram, ProgramVersion};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, refused};
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -146,5 +146,5 @@ fn refusal(symptom: &str, cause: impl std::fmt::Display) -> Failure {
         "the installed program {} {symptom}: {cause}",
         name().display()
     );
-    Failure::new(Reason::ChangeRefused, text)
+    refused(text)
 }

@@ -9,7 +9,7 @@ use crate::internal::v1::{
     OwnSlots, Proposal, ShardEnd, StoredBackups, StoredFence,
 };
 use crate::v1::{Cause, ChangeAddress, Moment, SlotRange};
-use crate::{Failure, Reason};
+use crate::{Failure, Reason, refused};
 
 /// The metadata field that tells a cursor of another history from one whose entries are only gone.
 const OTHER_HISTORY: &str = "other_history";
@@ -243,7 +243,7 @@ impl Failure {
     /// catalog may store it.
     pub fn erased_during_restore() -> Failure {
         let text = "the user was erased during the restore, so the user's data cannot be restored";
-        Failure::new(Reason::ChangeRefused, text).with(WAS_ERASED, true)
+        refused(text).with(WAS_ERASED, true)
     }
 
     /// Whether this is a refusal from [`Failure::erased_during_restore`].

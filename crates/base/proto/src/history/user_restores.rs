@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::internal::v1::StoredUserRestore;
 use crate::v1::{JobKind, RestoreState, UserRestoreJob, UserToRestore};
-use crate::{Failure, Reason, counted};
+use crate::{Failure, Reason, counted, refused};
 
 impl UserToRestore {
     /// Returns the name of the user who gets the data.
@@ -63,7 +63,7 @@ impl UserRestoreJob {
                     "{} was cancelled; start a new restore if you still need the data",
                     self.name()
                 );
-                Some(Failure::new(Reason::ChangeRefused, text))
+                Some(refused(text))
             }
             _ => None,
         }

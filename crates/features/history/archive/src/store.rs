@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker};
-use cirrus_proto::{Failure, Reason, with_causes};
+use cirrus_proto::{Failure, Reason, refused, with_causes};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
@@ -619,7 +619,7 @@ impl Archive {
             // Damage would be skipped, or repaired by writing over the file.
             newer @ format::Unreadable::Newer { .. } => {
                 let text = format!("{}/{name} {}", self.url, String::from(newer));
-                Failure::new(Reason::ChangeRefused, text)
+                refused(text)
             }
         })
     }

@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::test_access_request::Subject;
 use cirrus_proto::v1::{self, Account, CallRequest};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 use tokio::sync::mpsc;
 
 use super::Service;
@@ -90,7 +90,7 @@ pub fn check_keeps_roles_of_jwts(gateway: &Gateway, change: &Change) -> Result<(
             "the setting jwt.roles still gives the role {name} to all JWTs; remove the role from \
              that setting first"
         );
-        return Err(Failure::new(Reason::ChangeRefused, problem));
+        return Err(refused(problem));
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ use cirrus_proto::v1::{
     FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse,
     NodeStatus,
 };
-use cirrus_proto::{Failure, feature_level};
+use cirrus_proto::{Failure, feature_level, refused};
 use cirrus_routing::RequestPath;
 use tokio::time::Instant;
 
@@ -34,7 +34,6 @@ pub(crate) use self::nodes::check_address;
 use crate::membership::registrar::Registrar;
 use crate::planning::default_leader;
 use crate::status::survey::{Surveyor, local_catalog};
-use crate::wording::refused;
 
 /// Serves operators' requests about nodes, moves, splits, settings and upgrades.
 pub struct Placement {

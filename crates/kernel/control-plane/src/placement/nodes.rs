@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::v1::{
     AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest,
     GetPlanResponse, PauseMovesRequest, PauseMovesResponse, Plan, RemoveNodeRequest,
     RemoveNodeResponse, SplitShardsRequest, SplitShardsResponse,
 };
+use cirrus_proto::{Failure, refused};
 use cirrus_replication::Node;
 use tokio::time::Instant;
 
@@ -18,7 +18,6 @@ use super::Placement;
 use super::layout_editor::EditMode;
 use crate::membership::registrar::ADDRESS_BYTES_MAX;
 use crate::planning::{Departure, Draft, NodeFacts, check_zone};
-use crate::wording::refused;
 
 /// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the lowest
 /// reservation is dropped.

@@ -7,13 +7,12 @@ use cirrus_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest,
     GetSettingsResponse, Setting,
 };
-use cirrus_proto::{Failure, settings};
+use cirrus_proto::{Failure, refused, settings};
 use tokio::time::Instant;
 
 use super::Placement;
 use super::layout_editor::EditMode;
 use crate::planning::Draft;
-use crate::wording::refused;
 
 pub(super) const VERSIONS_KEPT: usize = 20;
 

@@ -2,11 +2,11 @@
 
 use cirrus_proto::internal::v1::{LostNodes, RestorePhase, ShardLayout, StoredBranch};
 use cirrus_proto::v1::NodeState;
-use cirrus_proto::{Failure, counted};
+use cirrus_proto::{Failure, counted, refused};
 
 use super::{Draft, NO_NODE};
 use crate::recovery::restore_lock::NO_TOKEN;
-use crate::wording::{listed, refused};
+use crate::wording::listed;
 
 /// Far more versions of one schema, or schedules, than a cluster ever has.
 const LOST_NUMBERS_MAX: u64 = 1_000_000;

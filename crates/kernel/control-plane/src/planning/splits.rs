@@ -4,10 +4,9 @@ use std::cmp::Reverse;
 
 use cirrus_proto::settings::SPLIT_IDLE_PERCENT;
 use cirrus_proto::v1::{Split, SplitShardsRequest};
-use cirrus_proto::{Failure, SHARDS_MAX, ShardMap, counted};
+use cirrus_proto::{Failure, SHARDS_MAX, ShardMap, counted, refused};
 
 use super::{Draft, ShardFacts};
-use crate::wording::refused;
 
 /// Maximum number of entries that a voter may lack when a split begins. One that is further behind
 /// might need copies of both shards.

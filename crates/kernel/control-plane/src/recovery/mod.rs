@@ -22,7 +22,7 @@ use cirrus_proto::internal::v1::{
     ArchiveEnd, BackupTarget, LogId, LostNodes, Membership, StoredLayout, Survivor, VoterSet,
 };
 use cirrus_proto::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
-use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_proto::{CATALOG_SHARD, Failure, refused};
 use cirrus_replication::Recipient;
 use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use self::peers::RecoveryPeers;
 use self::reconciliation::{Heads, Reconciliation};
 use crate::placement::layout_editor::{EditMode, LayoutEditor};
-use crate::wording::{listed, named_shards, refused};
+use crate::wording::{listed, named_shards};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);

@@ -7,14 +7,13 @@ use cirrus_proto::internal::v1::recovery_request::Kind;
 use cirrus_proto::internal::v1::{
     Blank, LostNodes, Membership, RecoveryAnswer, RecoveryRequest, execute_request,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure};
+use cirrus_proto::{CATALOG_SHARD, Failure, refused};
 use cirrus_replication::Recipient;
 use cirrus_routing::{Answers, REQUEST_TIMEOUT, RequestPath, ask_all};
 use tokio::time::Instant;
 
 use super::{ANSWER_TIMEOUT, PAUSE};
 use crate::placement::layout_editor::LayoutEditor;
-use crate::wording::refused;
 
 /// Both ends of the requests between nodes during a recovery.
 pub struct RecoveryPeers {

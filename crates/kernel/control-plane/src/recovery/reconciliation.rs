@@ -14,13 +14,12 @@ use std::sync::Arc;
 
 use cirrus_proto::internal::v1::{OwnSlots, RequireCatalog, Survivor, recovery_request};
 use cirrus_proto::v1::Split;
-use cirrus_proto::{Failure, Reason, ShardMap};
+use cirrus_proto::{Failure, Reason, ShardMap, refused};
 use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::peers::RecoveryPeers;
-use crate::wording::refused;
 
 /// What the data shards' replicas know.
 #[derive(Default)]

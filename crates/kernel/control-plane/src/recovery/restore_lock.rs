@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{RecoveryAnswer, StoredLayout, StoredRestore};
 use cirrus_proto::v1::RestoreState;
+use cirrus_proto::{Failure, refused};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
@@ -15,7 +15,6 @@ use super::peers::RecoveryPeers;
 use crate::placement::layout_editor::{EditMode, LayoutEditor};
 use crate::planning::Draft;
 use crate::status::survey::Surveyor;
-use crate::wording::refused;
 
 /// The token in the layout while no restore holds the lock.
 pub const NO_TOKEN: u64 = 0;

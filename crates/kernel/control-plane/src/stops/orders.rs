@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use cirrus_proto::v1::{
     RestartNodeRequest, RestartNodeResponse, StopNodeRequest, StopNodeResponse,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason, feature_level, refused};
 use cirrus_replication::Replication;
 use futures::future::BoxFuture;
 use tokio::sync::{Mutex, watch};
@@ -13,7 +13,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::lease::StopLeases;
 use crate::status::LocalStatus;
-use crate::wording::refused;
 
 /// The program with which the node would restart.
 pub trait InstalledProgram: Send + Sync {

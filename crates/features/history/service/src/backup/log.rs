@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
     ArchivedLogProgress, BackupTarget, Base, LogCursor, LogSegment, ShardArchiving, ShardBackup,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 use cirrus_replication::Shard;
 use cirrus_routing::{REQUEST_TIMEOUT, RequestPath};
 use prost::Message as _;
@@ -362,7 +362,7 @@ impl Round {
              put back. Run `cirrus backup stop`, and back up to a new location",
             self.target.url, cursor.shard_id
         );
-        Err(Failure::new(Reason::ChangeRefused, text))
+        Err(refused(text))
     }
 
     /// Whether the shard's log has the same entries after a cursor as a segment.

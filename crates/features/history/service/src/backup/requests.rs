@@ -17,7 +17,7 @@ use cirrus_proto::v1::{
     GetBackupStatusResponse, ScheduleBackupsRequest, ScheduleBackupsResponse, StopBackupsRequest,
     StopBackupsResponse,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, refused};
 use cirrus_routing::RequestPath;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -37,10 +37,6 @@ pub(super) struct Claim {
     archive_id: u64,
     /// The number of its last backup; 0 if it has none.
     pub(super) last_number: u64,
-}
-
-pub(crate) fn refused(text: impl Into<String>) -> Failure {
-    Failure::new(Reason::ChangeRefused, text)
 }
 
 /// Makes the target's next backup the running one, and adds the event.

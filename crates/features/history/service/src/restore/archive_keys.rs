@@ -9,7 +9,7 @@ use std::sync::Arc;
 use cirrus_archive::{Archive, Stores};
 use cirrus_encryption::{KeyRing, Keys, is_sealed};
 use cirrus_proto::internal::v1::{Effect, StoredEncryption, WrappedKeyRing};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 
 use super::SecurityRestore;
 use super::erasures::latest_erasures;
@@ -50,7 +50,7 @@ impl ArchiveKeys {
                      backup verify`, or choose another backup",
                     failure.message
                 );
-                Err(Failure::new(Reason::ChangeRefused, text))
+                Err(refused(text))
             }
         }
     }
@@ -122,7 +122,7 @@ impl KeySource {
                  `encryption.key_command` or --key-dir",
                 archive.url()
             );
-            return Err(Failure::new(Reason::ChangeRefused, text));
+            return Err(refused(text));
         };
 
         let mut ring_archive = archive.clone();

@@ -47,7 +47,7 @@ use cirrus_kv::tables::{self, UserData, is_definition};
 use cirrus_proto::internal::v1::{
     ReadState, StoredAccess, StoredEncryption, Table, WrappedKeyRing,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, refused};
 use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -152,6 +152,6 @@ impl ClusterRestore {
             "this cluster {contents}, but a full restore requires an empty cluster. Restore into \
              a new cluster, or use `cirrus restore-user` for single users"
         );
-        Err(Failure::new(Reason::ChangeRefused, text))
+        Err(refused(text))
     }
 }

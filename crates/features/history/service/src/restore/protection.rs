@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cirrus_auth::Policy;
 use cirrus_proto::internal::v1::{SecurityRecord, StoredAccess};
 use cirrus_proto::v1::RestoreRequest;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 use prost::Message as _;
 
 use super::ClusterRestore;
@@ -50,5 +50,5 @@ pub(super) fn loses_protection(plan: &RestorePlan) -> Failure {
          with TLS, which turns access control on, or add --without-access-control",
         plan.archive.url()
     );
-    Failure::new(Reason::ChangeRefused, text)
+    refused(text)
 }

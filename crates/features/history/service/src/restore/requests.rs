@@ -12,14 +12,13 @@ use cirrus_proto::v1::{
     CancelRestoreRequest, CancelRestoreResponse, Origin, RestoreRequest, RestoreResponse,
     RestoreState, RestoreStatus,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, refused};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::ClusterRestore;
 use super::plan::RestorePlan;
 use super::torn_users::TornUsers;
-use crate::backup::requests::refused;
 use crate::token::new_token;
 
 /// How often a request that follows a restore looks at this node's layout.

@@ -17,7 +17,7 @@ use cirrus_encryption::KeyRing;
 use cirrus_kv::restoring::USERS_MAX;
 use cirrus_proto::internal::v1::UserRestorePlan;
 use cirrus_proto::v1::{Moment, Partner, Partners, RestoreUsersResponse, UserToRestore};
-use cirrus_proto::{Failure, Reason, counted};
+use cirrus_proto::{Failure, Reason, counted, refused};
 use cirrus_routing::REQUEST_TIMEOUT;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -381,7 +381,7 @@ impl Attempt<'_> {
                     "no user was restored, since {obstacle}. Add --with-partners to restore those \
                      other users too, or --without-partners to leave their data unchanged"
                 );
-                Err(Failure::new(Reason::ChangeRefused, text))
+                Err(refused(text))
             }
             _ => Ok(()),
         }

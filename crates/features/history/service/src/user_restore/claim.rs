@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::{
     ChangeUserRestore, StoredUserRestore, UserRestoreChanged, UserRestorePlan, UserRestoreProgress,
 };
 use cirrus_proto::v1::{RestoreState, UserRestoreJob};
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, refused};
 use cirrus_routing::{REQUEST_TIMEOUT, Router};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -299,7 +299,7 @@ impl<'a> Claim<'a> {
              `cirrus jobs follow {}` to see whether the restore completes",
             UserRestoreJob::name_of(self.restore_id)
         );
-        Failure::new(Reason::ChangeRefused, text)
+        refused(text)
     }
 
     /// Returns the failure of an attempt whose job the cluster continues.

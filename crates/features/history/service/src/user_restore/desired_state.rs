@@ -9,15 +9,14 @@ use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
 use cirrus_kv::tables::tag_keys;
 use cirrus_kv::tables::timer_keys::is_timer_entry;
 use cirrus_kv::{MemoryView, Value, View, effect, restoring};
-use cirrus_proto::internal::v1::StagedCollections;
 use cirrus_proto::internal::v1::{
-    Effect, RestoredDatabase, RestoredUser, StagedPages, StoredDatabase, Table,
+    Effect, RestoredDatabase, RestoredUser, StagedCollections, StagedPages, StoredDatabase, Table,
 };
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::parts::cut_into_parts;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{DatabaseDifference, KeyDifference, UserDifference};
-use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_proto::{Failure, Principal, Reason, refused};
 use cirrus_quarantine::{Code, Quarantine, Suspect};
 use cirrus_redis_commands::CollectionReader;
 use cirrus_sql::{DatabaseId, Databases, has_contents_of};
@@ -213,7 +212,7 @@ impl DesiredState {
             "user {} has data already: choose another name, or overwrite the data with --replace",
             self.user.escape_ascii()
         );
-        Err(Failure::new(Reason::ChangeRefused, text))
+        Err(refused(text))
     }
 
     /// Whether the keys are so few that all of them are sent, and not only those that differ.

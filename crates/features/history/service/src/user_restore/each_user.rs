@@ -19,7 +19,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
 use cirrus_proto::v1::{Moment, RestoreUsersResponse, UserDifference, UserToRestore};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 use cirrus_routing::REQUEST_TIMEOUT;
 use cirrus_sql::DatabaseId;
 use cirrus_sql_evaluator::database_id;
@@ -215,7 +215,7 @@ impl Attempt<'_> {
                  to copy; check the user's name and the time",
                 user.user.escape_ascii()
             );
-            return Err(Failure::new(Reason::ChangeRefused, text));
+            return Err(refused(text));
         }
 
         let name = user.target();

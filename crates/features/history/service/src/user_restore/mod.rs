@@ -43,7 +43,7 @@ use cirrus_proto::v1::{
     ListUserRestoresResponse, Moment, RestoreState, RestoreUsersRequest, RestoreUsersResponse,
     UserRestoreJob, UserToRestore,
 };
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, refused};
 use cirrus_routing::{REQUEST_TIMEOUT, RequestPath};
 use cirrus_sql::DatabaseId;
 use futures::FutureExt as _;
@@ -100,7 +100,7 @@ fn client_has_left() -> Failure {
 
 /// Serves the requests that restore or copy users.
 pub struct UserRestore {
-    path: RequestPath,
+    pub(crate) path: RequestPath,
     past: Arc<Past>,
 }
 
@@ -175,8 +175,7 @@ impl UserRestore {
     ) -> Result<CancelUserRestoreResponse, Failure> {
         match claim::cancel(&self.path.router, request.restore_id, deadline).await? {
             None => Err(UserRestoreJob::unknown(request.restore_id)),
-            Some(RestoreState::Done) => Err(Failure::new(
-                Reason::ChangeRefused,
+            Some(RestoreState::Done) => Err(refused(
                 "the restore is complete already, and can no longer be cancelled; to revert the \
                  restore, use `cirrus restore-user --undo`",
             )),

@@ -14,7 +14,7 @@ use cirrus_proto::v1::{
     ChangeSearch, Moment, RequestId, RestoreState, SearchResult, SlotRange, SqlDatabase,
     UserToRestore,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, refused, time_with_ms};
 use cirrus_routing::REQUEST_TIMEOUT;
 use tokio::time::Instant;
 
@@ -256,7 +256,7 @@ fn check_is_known(involvement: Involvement, record: &CommandRecord) -> Result<()
          To leave out all calls through require, add --direct-calls-only",
         record.procedure, record.library_version
     );
-    Err(Failure::new(Reason::ChangeRefused, text))
+    Err(refused(text))
 }
 
 /// The outcome of a search.
