@@ -27,11 +27,7 @@ impl Features {
                 Response::Recovery(peers.answer_recovery(shard_id, request, deadline).await?)
             }
             Request::LoadChunk(request) => {
-                history
-                    .cluster_restore
-                    .chunks()
-                    .load_chunk(&request)
-                    .await?;
+                history.cluster_restore.load_chunk(&request).await?;
                 return Ok(None);
             }
             Request::Archiving(request) => {

@@ -42,5 +42,5 @@ pub use changes::subscription::{HasRoom, Subscription};
 pub use changes::watchers::{MeteredMessage, metered};
 pub use history::{History, SecurityHooks};
 pub use past::Past;
-pub use restore::{ChunkLoader, ClusterRestore, SecurityRestore};
+pub use restore::{ClusterRestore, SecurityRestore};
 pub use user_restore::UserRestore;

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cirrus_archive::{Archive, Stores};
+use cirrus_archive::Archive;
 use cirrus_encryption::{KeyRing, Keys, is_sealed};
 use cirrus_proto::internal::v1::{Effect, StoredEncryption, WrappedKeyRing};
 use cirrus_proto::{Failure, Reason, refused};
 
-use super::SecurityRestore;
+use super::ClusterRestore;
 use super::erasures::latest_erasures;
 
 /// For the users' keys that a restore has derived.
@@ -77,23 +77,7 @@ impl ArchiveKeys {
     }
 }
 
-/// Gets the keys of archives.
-#[derive(Clone)]
-pub(super) struct KeySource {
-    stores: Stores,
-    own_keys: Keys,
-    security: Arc<dyn SecurityRestore>,
-}
-
-impl KeySource {
-    pub(super) fn new(stores: &Stores, keys: &Keys, security: &Arc<dyn SecurityRestore>) -> Self {
-        KeySource {
-            stores: stores.clone(),
-            own_keys: keys.clone(),
-            security: security.clone(),
-        }
-    }
-
+impl ClusterRestore {
     /// Returns the keys of an archive. Takes the key ring from `key_ring_url`, unless that is
     /// empty. Fails with ARCHIVE_UNAVAILABLE if no node can decrypt it, since a key service that is
     /// down cannot be told from one that lacks the key.
@@ -102,7 +86,7 @@ impl KeySource {
         archive: &Archive,
         key_ring_url: &str,
     ) -> Result<ArchiveKeys, Failure> {
-        let own_ring = self.own_keys.ring()?;
+        let own_ring = self.keys.ring()?;
         let mut record = latest_erasures(archive).await?;
         if record.key_ring_id.is_empty() {
             let sealing = match own_ring {

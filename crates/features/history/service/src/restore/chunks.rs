@@ -5,30 +5,27 @@
 //! shards that have their slots now. A node takes the next chunk only when the shards have
 //! committed an earlier one, so the rate follows the machines.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_archive::{Archive, Stores, base_of};
+use cirrus_archive::{Archive, base_of};
 use cirrus_kv::tables;
 use cirrus_proto::internal::v1::{
     Base, Chunk, LoadChunk, Manifest, StoredRestore, execute_request,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::Recipient;
-use cirrus_routing::RequestPath;
 use futures::StreamExt as _;
-use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::archive_keys::{ArchiveKeys, KeySource};
+use super::ClusterRestore;
+use super::archive_keys::ArchiveKeys;
 use super::attempt::Attempt;
 use super::loader::Loader;
 use super::plan::{RestorePlan, open_archive_of};
 
 /// Each takes about 12 MiB of memory.
-const CHUNKS_PER_NODE: usize = 4;
+pub(super) const CHUNKS_PER_NODE: usize = 4;
 /// This is longer than a node waits for the store.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node that has failed gets no chunk for this long.
@@ -39,17 +36,6 @@ pub(super) struct Source {
     job_id: u64,
     archive: Archive,
     pub(super) keys: ArchiveKeys,
-}
-
-/// Both ends of the requests that load a chunk.
-pub struct ChunkLoader {
-    stores: Stores,
-    key_source: KeySource,
-    path: RequestPath,
-    source: tokio::sync::Mutex<Option<Arc<Source>>>,
-    permits: Semaphore,
-    /// On the catalog's leader: the nodes that have failed, and until when they get no chunk.
-    excluded: Mutex<BTreeMap<u64, Instant>>,
 }
 
 /// Whether a chunk has users' data, and nothing else that a restore needs.
@@ -90,18 +76,8 @@ pub(super) fn bytes_of(request: &LoadChunk) -> u64 {
     request.chunk.as_ref().map_or(0, |chunk| chunk.bytes)
 }
 
-impl ChunkLoader {
-    pub(super) fn new(stores: &Stores, key_source: &KeySource, path: &RequestPath) -> ChunkLoader {
-        ChunkLoader {
-            stores: stores.clone(),
-            key_source: key_source.clone(),
-            path: path.clone(),
-            source: Default::default(),
-            permits: Semaphore::new(CHUNKS_PER_NODE),
-            excluded: Mutex::default(),
-        }
-    }
-
+/// Both ends of the requests that load a chunk.
+impl ClusterRestore {
     /// Returns a restore's archive with its keys, and opens it on first use.
     pub(super) async fn source_of(&self, job: &StoredRestore) -> Result<Arc<Source>, Failure> {
         let mut known = self.source.lock().await;
@@ -111,10 +87,7 @@ impl ChunkLoader {
 
         let archive = open_archive_of(&self.stores, job).await?;
         let request = job.request.clone().unwrap_or_default();
-        let keys = self
-            .key_source
-            .keys_of(&archive, &request.key_ring_url)
-            .await?;
+        let keys = self.keys_of(&archive, &request.key_ring_url).await?;
         let source = Arc::new(Source {
             job_id: job.job_id,
             archive,
@@ -186,7 +159,7 @@ impl ChunkLoader {
                  instead"
             );
             let until = Instant::now() + EXCLUSION;
-            self.excluded.lock().insert(node.node_id, until);
+            self.excluded_nodes.lock().insert(node.node_id, until);
         }
         self.load_chunk(request).await
     }
@@ -194,7 +167,7 @@ impl ChunkLoader {
     /// Returns the node whose turn it is; `None` for this node.
     fn other_node_for(&self, turn: usize) -> Option<Recipient> {
         let mut members = self.path.cluster.members();
-        let mut excluded = self.excluded.lock();
+        let mut excluded = self.excluded_nodes.lock();
         excluded.retain(|_, until| Instant::now() < *until);
         members.retain(|node_id, _| !excluded.contains_key(node_id));
 
@@ -220,7 +193,11 @@ impl ChunkLoader {
             return Err(Failure::new(Reason::NotReady, text));
         };
 
-        let _permit = self.permits.acquire().await.map_err(Failure::internal)?;
+        let _permit = self
+            .chunk_permits
+            .acquire()
+            .await
+            .map_err(Failure::internal)?;
         let source = self.source_of(job).await?;
         let pairs = source.archive.read_chunk(base, chunk).await?;
 

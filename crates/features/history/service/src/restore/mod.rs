@@ -38,6 +38,7 @@ mod survey;
 mod timers;
 mod torn_users;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cirrus_archive::Stores;
@@ -50,10 +51,11 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::{CATALOG_SHARD, Failure, refused};
 use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use self::archive_keys::KeySource;
-pub use self::chunks::ChunkLoader;
+use self::chunks::{CHUNKS_PER_NODE, Source};
 
 /// What a restore needs from the node's rights and keys.
 pub trait SecurityRestore: Send + Sync {
@@ -89,10 +91,13 @@ pub struct ClusterRestore {
     stores: Stores,
     keys: Keys,
     security: Arc<dyn SecurityRestore>,
-    key_source: KeySource,
     path: RequestPath,
     lock: Arc<RestoreLock>,
-    chunks: ChunkLoader,
+    /// The archive of the running restore, once this node has needed it.
+    source: tokio::sync::Mutex<Option<Arc<Source>>>,
+    chunk_permits: Semaphore,
+    /// On the catalog's leader: the nodes that have failed, and until when they get no chunk.
+    excluded_nodes: Mutex<BTreeMap<u64, Instant>>,
 }
 
 impl ClusterRestore {
@@ -104,22 +109,16 @@ impl ClusterRestore {
         path: &RequestPath,
         lock: &Arc<RestoreLock>,
     ) -> Arc<Self> {
-        let key_source = KeySource::new(&stores, &keys, &security);
-        let chunks = ChunkLoader::new(&stores, &key_source, path);
         Arc::new(ClusterRestore {
             stores,
             keys,
             security,
-            key_source,
             path: path.clone(),
             lock: lock.clone(),
-            chunks,
+            source: Default::default(),
+            chunk_permits: Semaphore::new(CHUNKS_PER_NODE),
+            excluded_nodes: Mutex::default(),
         })
-    }
-
-    /// Returns the part that loads chunks for the catalog's leader.
-    pub fn chunks(&self) -> &ChunkLoader {
-        &self.chunks
     }
 
     /// Fails with CHANGE_REFUSED if the cluster has users' data or definitions.

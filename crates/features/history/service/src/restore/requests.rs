@@ -144,9 +144,7 @@ impl ClusterRestore {
 
         // Whatever is wrong with the request should be found before the cluster closes.
         let plan = RestorePlan::new(&self.stores, &request).await?;
-        self.key_source
-            .keys_of(&plan.archive, &request.key_ring_url)
-            .await?;
+        self.keys_of(&plan.archive, &request.key_ring_url).await?;
         self.check_stays_protected(&plan, &request).await?;
 
         let mut job = StoredRestore {

@@ -63,7 +63,7 @@ impl JobWorker for ClusterRestore {
             failure = self.store_checkpoints(&attempt) => return Err(failure),
         };
         if let Err(failure) = outcome {
-            self.chunks.forget_archive();
+            self.forget_archive();
             record_failure(&attempt, &failure).await?;
             return Err(failure);
         }
@@ -72,7 +72,7 @@ impl JobWorker for ClusterRestore {
 
     async fn tidy_up(&self) -> Result<(), Failure> {
         if ActiveRestore::of(&self.path.cluster.layout()).is_none() {
-            self.chunks.forget_archive();
+            self.forget_archive();
         }
         Ok(())
     }
@@ -141,14 +141,14 @@ impl ClusterRestore {
     async fn load(&self, attempt: &Attempt<'_>) -> Result<(), Failure> {
         let job = attempt.job();
         let plan = RestorePlan::of_job(&self.stores, &job).await?;
-        let source = self.chunks.source_of(&job).await?;
+        let source = self.source_of(&job).await?;
 
         if job.phase() == RestorePhase::LoadingChunks {
             // Repeating an erasure later would destroy the restored data of the name's next holder.
             if source.keys.are_own() {
                 self.security.inherit_key_ring(&source.keys.record).await?;
             }
-            self.chunks.load_on_all_nodes(&plan, attempt).await?;
+            self.load_on_all_nodes(&plan, attempt).await?;
             // The new token keeps a late copy of a chunk from replacing what the log writes.
             attempt
                 .advance(None, |job| job.set_phase(RestorePhase::ReplayingLogs))
