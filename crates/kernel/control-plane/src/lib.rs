@@ -66,7 +66,7 @@ pub use placement::Placement;
 pub use placement::layout_editor::LayoutEditor;
 pub use planning::check_zone;
 pub use recovery::peers::RecoveryPeers;
-pub use recovery::reconciliation::{Reconciliation, SecurityRecovery};
+pub use recovery::reconciliation::SecurityRecovery;
 pub use recovery::restore_lock::{NO_TOKEN, RestoreChange, RestoreLock};
 pub use recovery::{ArchiveProbe, Recovery};
 pub use replicas::leftovers::{LeftoverSweep, PageSweep};

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use cirrus_archive::Stores;
 use cirrus_auth::Action;
 use cirrus_control_plane::jobs::Jobs;
-use cirrus_control_plane::{
-    ControlPlane, Reconciliation, Recovery, RecoveryPeers, RestoreLock, SecurityRecovery,
-};
+use cirrus_control_plane::{ControlPlane, Recovery, RecoveryPeers, RestoreLock, SecurityRecovery};
 use cirrus_limiter::Limiter;
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::v1::JobKind;
@@ -64,9 +62,8 @@ impl History {
         let editor = &control.editor;
 
         let recovery_peers = RecoveryPeers::new(path, editor);
-        let reconciliation = Reconciliation::new(security.recovery, path, &recovery_peers);
         let recovery = Recovery::new(
-            reconciliation,
+            security.recovery,
             archivers.clone(),
             path,
             editor,

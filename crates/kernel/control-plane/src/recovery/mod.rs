@@ -29,7 +29,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use self::peers::RecoveryPeers;
-use self::reconciliation::{Heads, Reconciliation};
+use self::reconciliation::{Heads, SecurityRecovery};
 use crate::placement::layout_editor::{EditMode, LayoutEditor};
 use crate::wording::{listed, named_shards};
 
@@ -252,7 +252,7 @@ pub trait ArchiveProbe: Send + Sync {
 
 /// Serves an operator's request to go on with a minority of the nodes.
 pub struct Recovery {
-    steps: Arc<Reconciliation>,
+    security: Arc<dyn SecurityRecovery>,
     archive: Arc<dyn ArchiveProbe>,
     path: RequestPath,
     editor: Arc<LayoutEditor>,
@@ -262,14 +262,14 @@ pub struct Recovery {
 impl Recovery {
     /// Creates the service. A recovery begins only when an operator asks for it.
     pub fn new(
-        steps: Arc<Reconciliation>,
+        security: Arc<dyn SecurityRecovery>,
         archive: Arc<dyn ArchiveProbe>,
         path: &RequestPath,
         editor: &Arc<LayoutEditor>,
         survivors: &Arc<RecoveryPeers>,
     ) -> Arc<Self> {
         Arc::new(Recovery {
-            steps,
+            security,
             archive,
             path: path.clone(),
             editor: editor.clone(),
@@ -375,7 +375,6 @@ impl Recovery {
     /// Makes the data shards go on, and agree with the catalog. Each step may be repeated.
     async fn finish_recovery(&self, deadline: Instant) -> Result<(), Failure> {
         let found = self.find_broken().await;
-        let steps = &self.steps;
         if let Some(node_id) = found.silent.first() {
             return Err(refused(format!(
                 "node {node_id} does not answer; start the node, or add it to --lost"
@@ -383,10 +382,10 @@ impl Recovery {
         }
         found.check_all_survived()?;
         self.force(&found, |_| true, deadline).await?;
-        steps.adopt_splits(&found.heads).await?;
-        steps.check_slots().await?;
-        steps.repeat_erasures().await?;
-        steps.replace_required_indexes(deadline).await?;
+        self.adopt_splits(&found.heads).await?;
+        self.check_slots().await?;
+        self.security.repeat_lost_erasures().await?;
+        self.replace_required_indexes(deadline).await?;
 
         self.editor
             .change_layout(EditMode::Store, deadline, |draft| {

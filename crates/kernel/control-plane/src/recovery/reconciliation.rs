@@ -10,16 +10,14 @@
 //! | a required index beyond the catalog's last entry | every request would wait for that entry | the index is replaced |
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use cirrus_proto::internal::v1::{OwnSlots, RequireCatalog, Survivor, recovery_request};
 use cirrus_proto::v1::Split;
 use cirrus_proto::{Failure, Reason, ShardMap, refused};
-use cirrus_routing::RequestPath;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::peers::RecoveryPeers;
+use super::Recovery;
 
 /// What the data shards' replicas know.
 #[derive(Default)]
@@ -95,26 +93,7 @@ pub trait SecurityRecovery: Send + Sync {
 }
 
 /// The last steps of a recovery. They need a leader in every shard.
-pub struct Reconciliation {
-    security: Arc<dyn SecurityRecovery>,
-    path: RequestPath,
-    survivors: Arc<RecoveryPeers>,
-}
-
-impl Reconciliation {
-    /// Creates the steps, without running any.
-    pub fn new(
-        security: Arc<dyn SecurityRecovery>,
-        path: &RequestPath,
-        survivors: &Arc<RecoveryPeers>,
-    ) -> Arc<Self> {
-        Arc::new(Reconciliation {
-            security,
-            path: path.clone(),
-            survivors: survivors.clone(),
-        })
-    }
-
+impl Recovery {
     /// Makes the catalog adopt the next split that the data shards have made and it has lost. The
     /// planner then completes that split. Fails with NOT_READY until this node's shard map has all
     /// splits, so the caller must retry.
@@ -153,11 +132,6 @@ impl Reconciliation {
             }
         }
         Ok(())
-    }
-
-    /// Repeats the erasures that only the data shards still know.
-    pub(super) async fn repeat_erasures(&self) -> Result<(), Failure> {
-        self.security.repeat_lost_erasures().await
     }
 
     /// Makes every shard require the catalog as it is now. This is a write to each of them.
