@@ -5,6 +5,7 @@ use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_sql::Import;
 
 use super::databases::DatabaseFile;
+use super::everything::Item;
 use super::keys::Pair;
 use super::source::{Content, Sink, Stored};
 
@@ -20,6 +21,23 @@ impl Sink<Pair> for Checks {
 impl Sink<DatabaseFile> for Checks {
     async fn store(&self, entries: Vec<(u64, DatabaseFile)>) -> Result<Stored, ClientError> {
         Ok(check_each(entries, check_database))
+    }
+}
+
+impl Sink<Item> for Checks {
+    async fn store(&self, entries: Vec<(u64, Item)>) -> Result<Stored, ClientError> {
+        Ok(check_each(entries, check_item))
+    }
+}
+
+fn check_item(item: &Item) -> Result<(), Failure> {
+    match item {
+        Item::Key(pair) => check_pair(pair),
+        Item::Collection(collection) => collection.check(),
+        Item::Database(database) => check_database(database),
+        // Parsing has checked their fields. Only a cluster could check more, since definitions
+        // depend on each other.
+        Item::Timer(_) | Item::Definition(_) => Ok(()),
     }
 }
 
@@ -52,7 +70,7 @@ fn check_database(database: &DatabaseFile) -> Result<(), Failure> {
 }
 
 /// Counts the entries that pass a check as stored, and refuses the others.
-pub(super) fn check_each<T: Content>(
+fn check_each<T: Content>(
     entries: Vec<(u64, T)>,
     check: impl Fn(&T) -> Result<(), Failure>,
 ) -> Stored {

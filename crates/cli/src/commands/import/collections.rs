@@ -19,7 +19,7 @@ use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_redis_commands::Reply;
 use futures::{StreamExt as _, stream};
 
-use super::checks::{Checks, check_each, check_key_size, check_value_size};
+use super::checks::{check_key_size, check_value_size};
 use super::keys::is_refused;
 use super::source::{Content, Effect, Sink, Stored};
 use crate::collection_dump::{BYTES_TARGET, COMMANDS, WORDS_TARGET, Words, execute, with_key};
@@ -75,7 +75,7 @@ impl Collection {
     }
 
     /// Checks the collection as far as a dry run can.
-    fn check(&self) -> Result<(), Failure> {
+    pub(super) fn check(&self) -> Result<(), Failure> {
         check_key_size(self.key.len())?;
         let longest_word = self.commands.iter().flatten().map(Bytes::len).max();
         check_value_size("element", longest_word.unwrap_or(0))?;
@@ -112,12 +112,6 @@ impl Collection {
         let rename = with_key(staging_key, &["RENAME".into(), self.key.clone()]);
         let set_expiry = with_key(&self.key, &self.expiry_command());
         [rename, set_expiry].concat().into()
-    }
-}
-
-impl Sink<Collection> for Checks {
-    async fn store(&self, entries: Vec<(u64, Collection)>) -> Result<Stored, ClientError> {
-        Ok(check_each(entries, Collection::check))
     }
 }
 

@@ -12,7 +12,6 @@ use cirrus_client::v1::{
 };
 use cirrus_client::{Client, ClientError, Failure};
 
-use super::checks::Checks;
 use super::collections::{Collection, Collections};
 use super::databases::{DatabaseFile, Databases};
 use super::keys::{Keys, Pair, is_refused};
@@ -92,12 +91,12 @@ fn definition_name(line: &Line) -> String {
 }
 
 /// Passes each run of lines of one kind to that kind's sink.
-struct Everything<K, D, L, C, T> {
-    keys: K,
-    databases: D,
-    definitions: L,
-    collections: C,
-    timers: T,
+struct Everything {
+    keys: Keys,
+    databases: Databases,
+    definitions: Definitions,
+    collections: Collections,
+    timers: Timers,
 }
 
 /// Returns the sink that stores items in a cluster.
@@ -115,20 +114,7 @@ pub(super) fn cluster_sink(client: Client, if_absent: bool) -> impl Sink<Item> {
     }
 }
 
-/// Returns the sink that only checks items.
-pub(super) fn dry_run_sink() -> impl Sink<Item> {
-    Everything {
-        keys: Checks,
-        databases: Checks,
-        definitions: Checks,
-        collections: Checks,
-        timers: Checks,
-    }
-}
-
-impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>, T: Sink<Timer>>
-    Sink<Item> for Everything<K, D, L, C, T>
-{
+impl Sink<Item> for Everything {
     async fn store(&self, entries: Vec<(u64, Item)>) -> Result<Stored, ClientError> {
         let mut stored = Stored::default();
         // Runs keep the order of the lines, since a line may depend on earlier ones.
@@ -177,17 +163,6 @@ fn split_into_runs(entries: Vec<(u64, Item)>) -> Vec<Run> {
         runs.push(run);
     }
     runs
-}
-
-/// A dry run counts all definitions as stored. Parsing has checked their fields, and only a cluster
-/// could check more, since definitions depend on each other.
-impl Sink<Line> for Checks {
-    async fn store(&self, lines: Vec<(u64, Line)>) -> Result<Stored, ClientError> {
-        Ok(Stored {
-            stored: lines.len() as u64,
-            ..Stored::default()
-        })
-    }
 }
 
 /// Stores definitions in a cluster.

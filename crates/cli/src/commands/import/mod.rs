@@ -144,8 +144,7 @@ async fn store_items(
     keys: KeyOptions,
 ) -> Outcome {
     if keys.options.dry_run {
-        let sink = everything::dry_run_sink();
-        return run::run(global.output, keys.options, source, sink).await;
+        return run::run(global.output, keys.options, source, Checks).await;
     }
     let sink = everything::cluster_sink(global.client().await?, keys.if_absent);
     run::run(global.output, keys.options, source, sink).await

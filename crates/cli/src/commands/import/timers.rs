@@ -17,7 +17,6 @@ use cirrus_kv::timers::import_marks::IMPORT_MARK_LIFETIME;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 
-use super::checks::Checks;
 use super::keys::is_refused;
 use super::source::{Content, Sink, Stored};
 use crate::arguments::Global;
@@ -212,16 +211,6 @@ impl Sink<Timer> for Timers {
             stored.add(of_user);
         }
         Ok(stored)
-    }
-}
-
-/// A dry run counts all timers and messages as stored. Parsing has checked their fields.
-impl Sink<Timer> for Checks {
-    async fn store(&self, entries: Vec<Numbered>) -> Result<Stored, ClientError> {
-        Ok(Stored {
-            stored: entries.len() as u64,
-            ..Stored::default()
-        })
     }
 }
 
