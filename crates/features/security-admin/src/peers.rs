@@ -96,10 +96,7 @@ impl SecurityPeers {
         };
         let own_answer = self.answer_security(request.clone(), deadline);
         let question = execute_request::Kind::Security(request);
-        self.path
-            .peers
-            .ask_members(self.path.cluster.members(), &question, own_answer, deadline)
-            .await
+        self.path.ask_members(&question, own_answer, deadline).await
     }
 
     /// Answers another node's question.

@@ -1,6 +1,5 @@
 //! Sends requests to other nodes, for example a client's request to the shard's leader.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +21,9 @@ use cirrus_proto::{
     FORWARDED_METADATA, Failure, NODE_METADATA, Reason, message_with_causes, was_never_sent,
 };
 use cirrus_replication::{
-    MESSAGE_BYTES_MAX, Node, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
+    MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
 };
-use futures::future::{BoxFuture, join};
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -32,7 +31,6 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::fan_out::{Answers, ask_all};
 use crate::request_stream::{Outcome, StreamPool};
 use crate::trace_context;
 
@@ -241,31 +239,6 @@ impl PeerClient {
             }),
             Err(failure) => Err(failure),
         }
-    }
-
-    /// Like [`Self::ask`], for all `members` at once, with a question about a node as a whole.
-    /// `own_answer` runs meanwhile, if this node is one of them.
-    pub async fn ask_members<T: TryFrom<Option<execute_response::Kind>, Error = Failure>>(
-        &self,
-        mut members: BTreeMap<u64, Node>,
-        question: &execute_request::Kind,
-        own_answer: impl Future<Output = Result<T, Failure>>,
-        deadline: Instant,
-    ) -> Answers<T> {
-        let own_id = self.replication.node().node_id;
-        let own_node = members.remove(&own_id);
-        let asking_others = ask_all(members, |node: Node| async move {
-            let recipient = Recipient::from(&node);
-            let asking = self.ask(&recipient, ANY_SHARD, question.clone(), deadline);
-            T::try_from(asking.await?)
-        });
-        if own_node.is_none() {
-            return asking_others.await;
-        }
-
-        let (own_outcome, mut answers) = join(own_answer, asking_others).await;
-        answers.insert(own_id, own_outcome);
-        answers
     }
 
     /// Streams the log lines of a node's procedure calls.

@@ -4,9 +4,15 @@ use std::sync::Arc;
 
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::Connector;
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{execute_request, execute_response};
 use cirrus_proto::limits::{CurrentLimits, SqlLimits};
-use cirrus_replication::Replication;
+use cirrus_replication::{Node, Recipient, Replication};
+use futures::future::join;
+use tokio::time::Instant;
 
+use crate::fan_out::{Answers, ask_all};
+use crate::peers::ANY_SHARD;
 use crate::{ClusterView, PeerClient, ReplicaReader, Router};
 
 /// What all other parts of a node build on. A clone refers to the same parts.
@@ -47,5 +53,32 @@ impl RequestPath {
             router,
             reader,
         }
+    }
+
+    /// Like [`PeerClient::ask`], for all members at once, with a question about a node as a whole.
+    /// `own_answer` runs meanwhile, if this node is one of them.
+    pub async fn ask_members<T: TryFrom<Option<execute_response::Kind>, Error = Failure>>(
+        &self,
+        question: &execute_request::Kind,
+        own_answer: impl Future<Output = Result<T, Failure>>,
+        deadline: Instant,
+    ) -> Answers<T> {
+        let mut members = self.cluster.members();
+        let own_id = self.replication.node().node_id;
+        let own_node = members.remove(&own_id);
+        let asking_others = ask_all(members, |node: Node| async move {
+            let recipient = Recipient::from(&node);
+            let asking = self
+                .peers
+                .ask(&recipient, ANY_SHARD, question.clone(), deadline);
+            T::try_from(asking.await?)
+        });
+        if own_node.is_none() {
+            return asking_others.await;
+        }
+
+        let (own_outcome, mut answers) = join(own_answer, asking_others).await;
+        answers.insert(own_id, own_outcome);
+        answers
     }
 }

@@ -20,11 +20,7 @@ impl Releases {
         let asked_at_ms = self.path.cluster.now_ms();
         let question = execute_request::Kind::ShadowFindings(shadow.id);
         let local = self.shadows.findings(shadow.id);
-        let answers = self
-            .path
-            .peers
-            .ask_members(self.path.cluster.members(), &question, ok(local), deadline)
-            .await;
+        let answers = self.path.ask_members(&question, ok(local), deadline).await;
 
         let mut report = GetShadowResponse::default();
         for node_id in answers.failures.keys() {

@@ -45,11 +45,7 @@ impl Calls {
     pub async fn list_running_calls(&self, deadline: Instant) -> ListRunningCallsResponse {
         let question = execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {});
         let local = self.local_running_calls();
-        let answers = self
-            .path
-            .peers
-            .ask_members(self.path.cluster.members(), &question, ok(local), deadline)
-            .await;
+        let answers = self.path.ask_members(&question, ok(local), deadline).await;
 
         let mut all = ListRunningCallsResponse {
             unreachable_node_ids: answers.failures.into_keys().collect(),
@@ -75,11 +71,7 @@ impl Calls {
     ) -> ListCallErrorsResponse {
         let question = execute_request::Kind::ListCallErrors(request.clone());
         let local = self.path.evaluators.call_errors(&request.library);
-        let answers = self
-            .path
-            .peers
-            .ask_members(self.path.cluster.members(), &question, ok(local), deadline)
-            .await;
+        let answers = self.path.ask_members(&question, ok(local), deadline).await;
 
         let mut merged = ErrorGroups::default();
         for response in answers.responses.into_values() {

@@ -67,13 +67,7 @@ impl Top {
             let watching = self.watch_node(request, node_deadline);
             let answers = self
                 .path
-                .peers
-                .ask_members(
-                    self.path.cluster.members(),
-                    &question,
-                    watching,
-                    node_deadline,
-                )
+                .ask_members(&question, watching, node_deadline)
                 .await;
             let reports = Vec::from_iter(answers.responses.into_values());
 

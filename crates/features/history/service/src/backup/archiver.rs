@@ -295,11 +295,7 @@ impl Archivers {
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let question = execute_request::Kind::Archiving(request);
         let own_answer = async { Ok(self.describe_archiving(request)) };
-        let answers = self
-            .path
-            .peers
-            .ask_members(self.path.cluster.members(), &question, own_answer, deadline)
-            .await;
+        let answers = self.path.ask_members(&question, own_answer, deadline).await;
 
         let mut reports = Reports::default();
         for (node_id, answer) in answers.responses {
