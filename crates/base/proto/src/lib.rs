@@ -51,6 +51,7 @@ pub mod status;
 mod time;
 mod unsent;
 pub mod value;
+mod watch;
 
 pub use caller::{OwnedPrincipal, Principal};
 pub use causes::{message_with_causes, with_causes};

@@ -31,11 +31,12 @@ mod wording;
 
 use std::panic::catch_unwind;
 
-use mlua::chunk::Compiler;
-
 use cirrus_lua::bytecode::{Chunk, Unreadable};
 use cirrus_lua::sandbox::compile;
 use cirrus_proto::Failure;
+use cirrus_proto::v1::LintWarning;
+use mlua::chunk::Compiler;
+
 use sandbox::Sandbox;
 
 pub use constants::{ConstantSql, Constants, Mention, constants};
@@ -54,6 +55,18 @@ pub struct Warning {
     pub code: &'static str,
     /// The message for people.
     pub message: String,
+}
+
+/// Gives a warning the form in which a node reports it after an upload.
+impl From<Warning> for LintWarning {
+    fn from(warning: Warning) -> Self {
+        LintWarning {
+            line: warning.line,
+            column: warning.column.unwrap_or(0),
+            code: warning.code.to_owned(),
+            message: warning.message,
+        }
+    }
 }
 
 /// Returns warnings about probable mistakes in a source, sorted by line. If there are more than

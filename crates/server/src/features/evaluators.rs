@@ -8,7 +8,7 @@ use cirrus_control_plane::Linter;
 use cirrus_evaluator::{Attachments, NodeContext};
 use cirrus_kv::Transaction;
 pub(super) use cirrus_lua_extensions::EXTENSIONS as LUA_EXTENSIONS;
-use cirrus_lua_lint::{Warning, lint, lint_test};
+use cirrus_lua_lint::{lint, lint_test};
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::LintWarning;
@@ -19,8 +19,13 @@ use cirrus_sql_evaluator::{SqlFeature, SqliteSchemas};
 use cirrus_timers::TimerFeature;
 
 pub(super) const LINTER: Linter = Linter {
-    library: |source| lint(source).into_iter().map(lint_warning).collect(),
-    test: |source| lint_test(source).into_iter().map(lint_warning).collect(),
+    library: |source| lint(source).into_iter().map(LintWarning::from).collect(),
+    test: |source| {
+        lint_test(source)
+            .into_iter()
+            .map(LintWarning::from)
+            .collect()
+    },
 };
 
 /// The features that are attached to a node's evaluators.
@@ -60,13 +65,4 @@ pub(super) fn sweep_pages(transaction: &mut Transaction<'_>) -> Result<bool, Fai
     let of_databases = cirrus_sql::sweep_page_sets(transaction)?;
     let of_collections = cirrus_kv::collections::sweep(transaction)?;
     Ok(of_databases.removed + of_collections.removed != 0)
-}
-
-fn lint_warning(warning: Warning) -> LintWarning {
-    LintWarning {
-        line: warning.line,
-        column: warning.column.unwrap_or(0),
-        code: warning.code.to_owned(),
-        message: warning.message,
-    }
 }

@@ -81,7 +81,7 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
         };
         linted.push(LintedFile {
             path: file.path.display().to_string(),
-            warnings: warnings.into_iter().map(as_uploaded).collect(),
+            warnings: warnings.into_iter().map(LintWarning::from).collect(),
         });
     }
 
@@ -194,16 +194,6 @@ fn upload_refusal(name: &str, source: &[u8]) -> Option<Warning> {
         code: "refused",
         message,
     })
-}
-
-/// Gives a warning the form in which a node reports it after an upload.
-fn as_uploaded(warning: Warning) -> LintWarning {
-    LintWarning {
-        line: warning.line,
-        column: warning.column.unwrap_or(0),
-        code: warning.code.to_owned(),
-        message: warning.message,
-    }
 }
 
 /// Formats a warning about the source with this name, as compilers do.

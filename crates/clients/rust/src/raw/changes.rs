@@ -9,9 +9,8 @@ use cirrus_proto::v1::{ChangedKey, FollowRequest, FollowResponse, WatchRequest, 
 use tonic::Streaming;
 
 use crate::ClientError;
-use crate::raw::RawClient;
-use crate::raw::Retry;
 use crate::raw::streams::next_in_time;
+use crate::raw::{RawClient, Retry};
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
 use crate::transport::request::Route;
@@ -70,22 +69,9 @@ impl RawClient {
 
     /// Like [`RawClient::follow`], for one key, or for the keys with a prefix.
     pub fn watch(&self, request: WatchRequest) -> Changes {
-        let WatchRequest {
-            prefix,
-            key,
-            position,
-            batch_size,
-        } = request;
-        let request = FollowRequest {
-            start: Some(Start::Position(position)),
-            prefix,
-            key,
-            batch_size,
-            ..Default::default()
-        };
         Changes {
             is_watch: true,
-            ..self.follow(request)
+            ..self.follow(request.into())
         }
     }
 }

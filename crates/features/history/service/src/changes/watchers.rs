@@ -16,7 +16,6 @@ use cirrus_limiter::Permit;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::CLIENT_MESSAGE_BYTES;
-use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{
     Change, ChangedKey, FollowRequest, FollowResponse, SqlDatabase, WatchRequest, WatchResponse,
 };
@@ -199,21 +198,8 @@ pub(crate) async fn watch(
     context: &RequestContext,
     request: WatchRequest,
 ) -> Result<Messages<WatchResponse>, Failure> {
-    let WatchRequest {
-        prefix,
-        position,
-        batch_size,
-        key,
-    } = request;
-    let request = FollowRequest {
-        start: Some(Start::Position(position)),
-        prefix,
-        batch_size,
-        key,
-        ..Default::default()
-    };
     let has_databases = false;
-    let messages = follow(history, gateway, context, request, has_databases).await?;
+    let messages = follow(history, gateway, context, request.into(), has_databases).await?;
     let convert = |message: FollowResponse| WatchResponse {
         changes: message.changes,
         position: message.position,
