@@ -1,8 +1,8 @@
 //! Converts changes to JSON, for the command line and HTTP.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::json::{array, insert_bytes, pair_to_json};
+use crate::json::{array, object_with_bytes, pair_to_json};
 use crate::json_object;
 use crate::v1::{Change, ChangedDatabase, ChangedKey, RequestId};
 
@@ -64,23 +64,16 @@ pub fn change_to_json(change: &Change) -> Value {
 
 /// Converts a changed key: with its new value, or only by its name if it was removed.
 fn key_to_json(changed: &ChangedKey) -> Value {
-    let mut object = match &changed.pair {
-        Some(pair) if changed.removed => name_to_json(&pair.key),
+    let mut object: Value = match &changed.pair {
+        Some(pair) if changed.removed => object_with_bytes("key", &pair.key).into(),
         Some(pair) => {
             let keys_only = false;
             pair_to_json(pair, keys_only)
         }
-        None => name_to_json(&[]),
+        None => object_with_bytes("key", &[]).into(),
     };
     object["removed"] = changed.removed.into();
     object
-}
-
-/// Returns an object that has only the name of a key.
-fn name_to_json(key: &[u8]) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", key);
-    object.into()
 }
 
 fn database_to_json(changed: &ChangedDatabase) -> Value {

@@ -1,10 +1,9 @@
 //! Lists and deletes users over HTTP.
 
 use axum::response::{IntoResponse, Response};
-use cirrus_proto::json::insert_bytes;
+use cirrus_proto::json::object_with_bytes;
 use cirrus_proto::json_object;
 use cirrus_proto::v1::{DeleteUserRequest, ListUsersRequest};
-use serde_json::Map;
 
 use super::conditions::refuse_conditions;
 use super::key_ranges::cursor_object;
@@ -23,9 +22,7 @@ pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
     let page = request.serve(operation).await?;
     let mut users = Vec::new();
     for user in &page.users {
-        let mut element = Map::new();
-        insert_bytes(&mut element, "user", user);
-        users.push(element);
+        users.push(object_with_bytes("user", user));
     }
 
     let mut object = cursor_object(&page.cursor);

@@ -144,10 +144,16 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
+/// Returns an object whose only field has these bytes, as in [`insert_bytes`].
+pub fn object_with_bytes(name: &str, bytes: &[u8]) -> Map<String, Value> {
+    let mut object = Map::new();
+    insert_bytes(&mut object, name, bytes);
+    object
+}
+
 /// Converts a key and its value to the JSON object that a scan returns for them.
 pub fn pair_to_json(pair: &KeyValuePair, keys_only: bool) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", &pair.key);
+    let mut object = object_with_bytes("key", &pair.key);
     if pair.value_type() != crate::v1::ValueType::STRING {
         object.insert("value_type".to_owned(), pair.value_type().name().into());
     } else if !keys_only {

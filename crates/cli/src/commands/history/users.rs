@@ -11,9 +11,9 @@ use cirrus_client::v1::{
 };
 use cirrus_client::{Client, ClientError, Failure, Reason};
 use cirrus_proto::change_json::transaction_text;
-use cirrus_proto::json::{array, null_if_unset};
+use cirrus_proto::json::{array, null_if_unset, object_with_bytes};
 use cirrus_proto::{counted, json_object};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::aftermath::{Aftermath, Ending, undo_command};
 use super::partners::{self, Treatment};
@@ -459,8 +459,7 @@ fn difference_object(difference: &UserDifference, dry_run: bool, restore_id: Opt
 }
 
 fn key_object(key: &KeyDifference) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", &key.key);
+    let mut object = object_with_bytes("key", &key.key);
     if let Some(value) = &key.present {
         insert_bytes(&mut object, "present", value);
     }

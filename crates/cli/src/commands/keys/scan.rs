@@ -4,14 +4,14 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use cirrus_client::Result;
-use cirrus_client::json::pair_to_json;
+use cirrus_client::json::{object_with_bytes, pair_to_json};
 use cirrus_client::v1::{KeyValuePair, ScanRequest, ValueType};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, RangeArgs, ScanArgs};
 use crate::failure::Outcome;
-use crate::output::{self, argument_bytes, insert_bytes, shell_cell};
+use crate::output::{self, argument_bytes, shell_cell};
 
 /// Maximum number of pairs whose columns are aligned together. The limit keeps long scans from
 /// using too much memory.
@@ -70,8 +70,7 @@ fn explain_cursor(cursor: &[u8], format: Format) {
             shell_cell(cursor)
         )),
         Format::Json => {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "cursor", cursor);
+            let object = object_with_bytes("cursor", cursor);
             output::explain(json!(object).to_string());
         }
     }

@@ -3,24 +3,20 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use cirrus_proto::json::object_with_bytes;
 use cirrus_proto::{counted, json_object};
 use futures::TryStreamExt as _;
-use serde_json::Map;
 
 use crate::arguments::{Format, Global};
 use crate::confirmation::confirm;
 use crate::failure::Outcome;
-use crate::output::{self, argument_bytes, insert_bytes, shell_cell};
+use crate::output::{self, argument_bytes, shell_cell};
 
 /// Prints one name in each line, or a JSON array.
 pub(crate) async fn list(global: &Global) -> Outcome {
     let mut users = global.client().await?.list_users();
     if global.output == Format::Json {
-        let elements = users.map_ok(|user| {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "user", &user);
-            object.into()
-        });
+        let elements = users.map_ok(|user| object_with_bytes("user", &user).into());
         return super::scan::print_array(elements).await;
     }
 
