@@ -10,33 +10,8 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
     let is_space = |byte: &u8| matches!(byte, b' ' | b'\t'..=b'\r');
     let first = text.iter().position(|byte| !is_space(byte))?;
     let last = text.iter().rposition(|byte| !is_space(byte))?;
-    let trimmed = &text[first..=last];
-
-    let is_negative = trimmed.starts_with(b"-");
-    let digits = match trimmed {
-        [b'-' | b'+', digits @ ..] => digits,
-        digits => digits,
-    };
-    if digits.is_empty() {
-        return None;
-    }
-
-    let mut number: i64 = 0;
-    for byte in digits {
-        if !byte.is_ascii_digit() {
-            return None;
-        }
-        let digit = i64::from(byte - b'0');
-        let shifted = number.checked_mul(10)?;
-        // Subtract the digits of negative numbers, since the lowest i64 has no positive
-        // counterpart.
-        number = if is_negative {
-            shifted.checked_sub(digit)?
-        } else {
-            shifted.checked_add(digit)?
-        };
-    }
-    Some(number)
+    let trimmed = str::from_utf8(&text[first..=last]).ok()?;
+    trimmed.parse().ok()
 }
 
 #[cfg(test)]

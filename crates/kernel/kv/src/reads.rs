@@ -37,11 +37,8 @@ pub fn get(
 ) -> Result<GetResponse, Failure> {
     check_key(&request.key, limits)?;
 
-    let found = match read_live(view, expiry, &request.key)? {
-        Some(value) => Some(value.into_string()?),
-        None => None,
-    };
-    Ok(get_response(found))
+    let found = read_live(view, expiry, &request.key)?;
+    Ok(get_response(found.map(Value::into_string).transpose()?))
 }
 
 /// Returns a key's value, unless it has expired by the shard's stored clock or by the node's.
@@ -71,10 +68,7 @@ fn read_live(view: &dyn View, expiry: &ExpiryCheck, key: &[u8]) -> Result<Option
 /// Returns a key's value even if it has expired.
 #[inline]
 fn read_stored(view: &dyn View, key: &[u8]) -> Result<Option<Value>, Failure> {
-    match view.get(Table::Data, key)? {
-        Some(stored) => Ok(Some(decode_value(stored)?)),
-        None => Ok(None),
-    }
+    view.get(Table::Data, key)?.map(decode_value).transpose()
 }
 
 /// Returns one page of a shard's live (not expired) pairs in `[start, end)`. If `end` is empty, the

@@ -31,10 +31,8 @@ pub const USER_WRITE_SET_BYTES_MAX: usize = 2 * USER_KEY_BYTES_MAX;
 
 /// Returns the value that an effect stores in `TABLE_DATA`; `None` if it removes the key.
 pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
-    match effect::value_after(effect) {
-        Some(stored) => Ok(Some(decode_value(stored.clone())?)),
-        None => Ok(None),
-    }
+    let stored = effect::value_after(effect).cloned();
+    stored.map(decode_value).transpose()
 }
 
 /// Applies an effect of the cluster that is being restored. The value keeps its version. No limit

@@ -120,9 +120,7 @@ impl OpenSessions {
     pub fn new(small_replies: SmallReplies) -> OpenSessions {
         OpenSessions {
             small_replies,
-            sessions: Vec::new(),
-            by_name: BTreeMap::new(),
-            bytes_max: 0,
+            ..OpenSessions::default()
         }
     }
 

@@ -55,10 +55,8 @@ struct Listed {
 }
 
 fn load(transaction: &Transaction<'_>, user_hash: &[u8]) -> Result<Option<List>, Failure> {
-    match transaction.read(Table::Sessions, &layout::list_key(user_hash))? {
-        Some(stored) => Ok(Some(decode(stored)?)),
-        None => Ok(None),
-    }
+    let stored = transaction.read(Table::Sessions, &layout::list_key(user_hash))?;
+    stored.map(decode).transpose()
 }
 
 fn decode(stored: Bytes) -> Result<List, Failure> {

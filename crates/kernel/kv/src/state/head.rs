@@ -89,10 +89,8 @@ impl ShardHead {
         if effect.table() != Table::Meta || effect.key != Self::KEY {
             return Ok(None);
         }
-        match effect::value_after(effect) {
-            Some(stored) => Ok(Some(Self::decode(stored.clone())?)),
-            None => Ok(None),
-        }
+        let stored = effect::value_after(effect).cloned();
+        stored.map(Self::decode).transpose()
     }
 
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {

@@ -1,7 +1,5 @@
 //! The interface through which the engine reads a shard's state.
 
-use std::fmt;
-
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
@@ -70,16 +68,9 @@ impl View for WithErased<'_> {
 }
 
 /// The state could not be read. The message is for the node's operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("reading the shard's state: {0}")]
 pub struct ViewError(pub String);
-
-impl fmt::Display for ViewError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "reading the shard's state: {}", self.0)
-    }
-}
-
-impl std::error::Error for ViewError {}
 
 impl From<ViewError> for Failure {
     fn from(error: ViewError) -> Failure {

@@ -131,10 +131,10 @@ pub(crate) fn resolve(
     transaction: &Transaction<'_>,
 ) -> Result<Resolution, Failure> {
     let key = record_key(command.transaction_id);
-    let commit = match transaction.read(Table::Meta, &key)? {
-        Some(stored) => Some(decode(stored)?),
-        None => None,
-    };
+    let commit = transaction
+        .read(Table::Meta, &key)?
+        .map(decode)
+        .transpose()?;
 
     Ok(Resolution {
         is_open: false,

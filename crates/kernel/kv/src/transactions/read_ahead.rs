@@ -38,24 +38,14 @@ pub(super) fn guess<'u>(
         return Vec::new();
     }
 
-    let users = without_repetitions(users);
+    let mut seen = BTreeSet::new();
+    let distinct_users: Vec<&[u8]> = users.filter(|user| seen.insert(*user)).collect();
+
     let mut guesses = Vec::new();
     for missed in needs.keys() {
-        guesses.extend(guess_from(missed, &users, remote));
+        guesses.extend(guess_from(missed, &distinct_users, remote));
     }
     guesses
-}
-
-fn without_repetitions<'u>(users: impl Iterator<Item = &'u [u8]>) -> Vec<&'u [u8]> {
-    let mut seen = BTreeSet::new();
-    let mut distinct = Vec::new();
-    for user in users {
-        let is_new = seen.insert(user);
-        if is_new {
-            distinct.push(user);
-        }
-    }
-    distinct
 }
 
 /// Returns the missed key with other users in place of its own. There are as many guesses as there

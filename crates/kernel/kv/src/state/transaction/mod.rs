@@ -436,10 +436,7 @@ impl<'v> Transaction<'v> {
     ) -> Result<Vec<(Bytes, Option<Value>)>, Failure> {
         let mut values = Vec::new();
         for (key, stored) in self.written_after(savepoint, Table::Data) {
-            let value = match stored {
-                Some(stored) => Some(decode_value(stored.clone())?),
-                None => None,
-            };
+            let value = stored.cloned().map(decode_value).transpose()?;
             values.push((key.clone(), value));
         }
         Ok(values)

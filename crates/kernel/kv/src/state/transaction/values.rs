@@ -19,10 +19,7 @@ impl<'v> Transaction<'v> {
     /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if
     /// it is a collection.
     pub fn get(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        match self.get_any(key)? {
-            Some(value) => Ok(Some(value.into_string()?)),
-            None => Ok(None),
-        }
+        self.get_any(key)?.map(Value::into_string).transpose()
     }
 
     /// Like [`get`](Self::get), but also returns a collection.
