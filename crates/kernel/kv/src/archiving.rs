@@ -18,6 +18,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
+use crate::state::encoding::decode_message;
 use crate::{Transaction, View};
 
 const KEY: &[u8] = b"archives";
@@ -35,15 +36,8 @@ pub fn is_base_record(pair: &Effect) -> bool {
 }
 
 fn decode<M: Message + Default>(stored: Option<Bytes>) -> Result<Option<M>, Failure> {
-    let Some(stored) = stored else {
-        return Ok(None);
-    };
-    match M::decode(stored) {
-        Ok(message) => Ok(Some(message)),
-        Err(error) => Err(Failure::corrupt(format!(
-            "cannot decode the stored progress of an archive: {error}"
-        ))),
-    }
+    let decoded = stored.map(|stored| decode_message(stored, "the stored progress of an archive"));
+    decoded.transpose()
 }
 
 /// Returns the shard's record of its archives, which is empty if it has never had one.

@@ -37,6 +37,7 @@ use cirrus_proto::internal::v1::{Effect, StoredPageSet, SweepOutcome, Table};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
+use crate::state::encoding::decode_message;
 use crate::sweep::first_keys;
 use crate::{Transaction, effect};
 
@@ -247,11 +248,7 @@ fn delete_unused_pages<S: Stageable>(
 }
 
 fn decode_record(stored: &[u8]) -> Result<StoredPageSet, Failure> {
-    StoredPageSet::decode(stored).map_err(|error| {
-        Failure::corrupt(format!(
-            "cannot decode the page metadata of a database or collection: {error}"
-        ))
-    })
+    decode_message(stored, "the page metadata of a database or collection")
 }
 
 fn is_retired(record: &StoredPageSet) -> bool {

@@ -33,6 +33,7 @@ use cirrus_proto::v1::{
 };
 use prost::Message;
 
+use crate::state::encoding::decode_message;
 use crate::{Transaction, View};
 
 const PREFIX: &[u8] = b"schedule/";
@@ -294,11 +295,7 @@ fn read_record(
 }
 
 fn decode(stored: Bytes) -> Result<StoredScheduleProgress, Failure> {
-    StoredScheduleProgress::decode(stored).map_err(|error| {
-        Failure::corrupt(format!(
-            "cannot decode a schedule's stored progress: {error}"
-        ))
-    })
+    decode_message(stored, "a schedule's stored progress")
 }
 
 /// Bounds the size of a run's record: removes a result that is too large, shortens a failure's

@@ -9,10 +9,9 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply, StoredReply, Table, reply};
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
-use prost::Message as _;
 
 use super::session::{ReplyPlace, Session};
-use super::{damaged_reply, layout};
+use super::{decode_reply, layout};
 use crate::Transaction;
 
 /// Returns a command's request id, if commands of its kind form chains.
@@ -63,10 +62,10 @@ fn has_succeeded(
             let Some(stored) = transaction.read(Table::Sessions, &key)? else {
                 return Ok(false);
             };
-            StoredReply::decode(stored).map_err(damaged_reply)?.reply
+            decode_reply::<StoredReply>(stored)?.reply
         }
     };
 
-    let reply = Reply::decode(encoded).map_err(damaged_reply)?;
+    let reply: Reply = decode_reply(encoded)?;
     Ok(!matches!(reply.kind, Some(reply::Kind::Failure(_))))
 }

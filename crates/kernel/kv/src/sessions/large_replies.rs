@@ -23,6 +23,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::{layout, put, put_index_entry, remove};
+use crate::state::encoding::decode_message;
 use crate::sweep::{Budget, first_keys};
 use crate::{Transaction, effect};
 
@@ -60,11 +61,7 @@ fn load(transaction: &Transaction<'_>, user_hash: &[u8]) -> Result<Option<List>,
 }
 
 fn decode(stored: Bytes) -> Result<List, Failure> {
-    List::decode(stored).map_err(|error| {
-        Failure::corrupt(format!(
-            "cannot decode a stored list of large responses: {error}"
-        ))
-    })
+    decode_message(stored, "a stored list of large responses")
 }
 
 /// Returns the effects that give an empty shard the lists in these `TABLE_SESSIONS`.

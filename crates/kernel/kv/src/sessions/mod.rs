@@ -87,15 +87,15 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use self::batch::{Addition, Found};
-use self::relatives::RootUpdate;
-use self::session::{InlineReply, ReplyPlace, Session};
-use crate::sweep::{Budget, first_keys};
-use crate::{Transaction, describe};
-
 pub use self::batch::{OpenSessions, Remembered, SmallReplies, effects_after};
 pub use self::chains::{chained_id, is_out_of_order};
 pub use self::layout::is_reply_key;
 pub use self::merge::merge;
+use self::relatives::RootUpdate;
+use self::session::{InlineReply, ReplyPlace, Session};
+use crate::state::encoding::decode_message;
+use crate::sweep::{Budget, first_keys};
+use crate::{Transaction, describe};
 
 /// Maximum length of a client id, in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 64;
@@ -540,8 +540,7 @@ fn kept_reply(
 
     let key = layout::reply_key(&session.name, sequence);
     let record = transaction.read(Table::Sessions, &key)?;
-    let stored = record.map(StoredReply::decode).transpose();
-    stored.map_err(damaged_reply)
+    record.map(decode_reply).transpose()
 }
 
 fn dropped(id: &RequestId) -> Failure {
@@ -563,11 +562,12 @@ fn repeat(stored: StoredReply, id: &RequestId, command: &Command) -> Result<Repl
         );
         return Err(Failure::new(Reason::RequestIdReused, message));
     }
-    Reply::decode(stored.reply).map_err(damaged_reply)
+    decode_reply(stored.reply)
 }
 
-fn damaged_reply(error: prost::DecodeError) -> Failure {
-    Failure::corrupt(format!("cannot decode a stored response: {error}"))
+/// Decodes a [`Reply`], or the [`StoredReply`] around it.
+fn decode_reply<M: Message + Default>(stored: Bytes) -> Result<M, Failure> {
+    decode_message(stored, "a stored response")
 }
 
 fn put(transaction: &mut Transaction<'_>, key: Bytes, message: &impl Message) {

@@ -16,12 +16,11 @@
 use cirrus_proto::internal::v1::{Caller, Command, RelatedSession, Reply, reply};
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Reason};
-use prost::Message as _;
 use sha2::{Digest, Sha256};
 
 use super::batch::Found;
 use super::session::Session;
-use super::{damaged_reply, find_by_name, find_of_caller, fingerprint, kept_reply, layout};
+use super::{decode_reply, find_by_name, find_of_caller, fingerprint, kept_reply, layout};
 use crate::Transaction;
 
 /// A root lists only this many sessions, since each costs a read. A retry follows its first attempt
@@ -174,7 +173,7 @@ impl Attempt<'_, '_> {
             return Ok(Evidence::Absent);
         }
 
-        let reply = Reply::decode(stored.reply).map_err(damaged_reply)?;
+        let reply: Reply = decode_reply(stored.reply)?;
         match reply.kind {
             Some(reply::Kind::Failure(_)) => Ok(Evidence::Absent),
             _ => Ok(Evidence::Succeeded),

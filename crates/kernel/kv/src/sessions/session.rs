@@ -13,6 +13,7 @@ use cirrus_proto::internal::v1::{InlineReplies, RelatedSession, StoredReply, Sto
 use prost::Message;
 
 use super::{fingerprint, layout};
+use crate::state::encoding::decode_message;
 
 /// Maximum number of records of acknowledged replies that are removed for one request. It is above
 /// 1, so that a backlog shrinks.
@@ -103,9 +104,7 @@ impl Session {
 
     /// Decodes a session's record. Fails with `INTERNAL` if it is damaged.
     pub(super) fn decode(name: Bytes, record: Bytes) -> Result<Session, Failure> {
-        let stored = StoredSession::decode(record).map_err(|error| {
-            Failure::corrupt(format!("cannot decode a stored client session: {error}"))
-        })?;
+        let stored: StoredSession = decode_message(record, "a stored client session")?;
         let inline = match &stored.inline_replies {
             Some(columns) => decode_inline(columns).ok_or_else(|| {
                 Failure::corrupt("cannot decode the responses in a stored client session")

@@ -8,7 +8,7 @@
 //! The expiry is big-endian, so that the index is sorted by time, and the values that expire first
 //! are at its start.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredValue;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint};
@@ -18,6 +18,15 @@ use crate::Value;
 
 /// The number of the field `value` in `StoredValue`.
 const VALUE_FIELD: u32 = 4;
+
+/// Decodes a stored message. If that is damaged, fails with `INTERNAL`, and calls it `what`.
+#[inline]
+pub(crate) fn decode_message<M: Message + Default>(
+    stored: impl Buf,
+    what: &str,
+) -> Result<M, Failure> {
+    M::decode(stored).map_err(|error| Failure::corrupt(format!("cannot decode {what}: {error}")))
+}
 
 /// Encodes a value. Copies it only once, into the buffer that is passed on to the log and the
 /// state.
@@ -44,7 +53,7 @@ pub(crate) fn encode_value(value: Value) -> Bytes {
 
 /// Decodes a value. If `stored` is [`Bytes`], this copies nothing, since the value is a slice of
 /// it.
-pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
+pub(crate) fn decode_value(stored: impl Buf) -> Result<Value, Failure> {
     let StoredValue {
         version,
         expires_at_ms,
@@ -52,8 +61,7 @@ pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
         is_cache_item,
         value,
         collection,
-    } = StoredValue::decode(stored)
-        .map_err(|error| Failure::corrupt(format!("cannot decode a stored value: {error}")))?;
+    } = decode_message(stored, "a stored value")?;
     Ok(Value {
         value,
         version,
@@ -88,9 +96,7 @@ pub(crate) struct CollectionHeader {
 }
 
 pub(crate) fn decode_header(stored: &[u8]) -> Result<ValueHeader, Failure> {
-    ValueHeader::decode(stored).map_err(|error| {
-        Failure::corrupt(format!("cannot decode a stored value's header: {error}"))
-    })
+    decode_message(stored, "a stored value's header")
 }
 
 /// Decodes a value in one pass, and copies nothing: the value's bytes are a part of `stored`.

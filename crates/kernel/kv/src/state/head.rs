@@ -6,6 +6,7 @@ use cirrus_proto::internal::v1::{Effect, OwnSlots, StoredHead, Table, TagIndexSt
 use cirrus_proto::v1::SlotRange;
 use prost::Message;
 
+use crate::state::encoding::decode_message;
 use crate::{View, effect, tables};
 
 /// The current time, which the caller must pass in since the engine reads no clock.
@@ -94,11 +95,7 @@ impl ShardHead {
     }
 
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {
-        let stored = StoredHead::decode(stored).map_err(|error| {
-            Failure::corrupt(format!(
-                "cannot decode the shard's stored metadata: {error}"
-            ))
-        })?;
+        let stored: StoredHead = decode_message(stored, "the shard's stored metadata")?;
         Ok(ShardHead {
             clock_ms: stored.clock_ms,
             shown_time_us: stored.shown_time_us,

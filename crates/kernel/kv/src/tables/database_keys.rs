@@ -19,9 +19,9 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredDatabase;
 use cirrus_proto::v1::SlotRange;
-use prost::Message as _;
 
 use super::DatabaseId;
+use crate::state::encoding::decode_message;
 
 const ENTRIES: u8 = 1;
 const PAGES: u8 = 2;
@@ -42,11 +42,7 @@ const PAGE_NUMBER_BYTES: usize = size_of::<u32>();
 
 /// Decodes a database's entry.
 pub fn decode_entry(stored: &[u8]) -> Result<StoredDatabase, Failure> {
-    StoredDatabase::decode(stored).map_err(|error| {
-        Failure::corrupt(format!(
-            "cannot decode a SQL database's stored metadata: {error}"
-        ))
-    })
+    decode_message(stored, "a SQL database's stored metadata")
 }
 
 /// Returns the key of a database's entry.

@@ -10,6 +10,7 @@ use cirrus_proto::v1::{self, CallRequest, LuaValue, TimerId, TimerState, Trigger
 use prost::Message;
 
 use super::room::{self, Claimant, Fullness};
+use crate::state::encoding::decode_message;
 use crate::tables::timer_keys::{NOT_DUE, due_key, failure_key, record_key, source_key, usage_key};
 use crate::{Transaction, effect};
 
@@ -27,8 +28,7 @@ pub struct Timer {
 
 /// Decodes any of the stored values of timers. Fails with INTERNAL if it is unreadable.
 pub fn decode<M: Message + Default>(stored: impl bytes::Buf) -> Result<M, Failure> {
-    M::decode(stored)
-        .map_err(|error| Failure::corrupt(format!("cannot decode a stored timer record: {error}")))
+    decode_message(stored, "a stored timer record")
 }
 
 pub(super) fn read<M: Message + Default>(

@@ -20,6 +20,7 @@ use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
 use super::locks;
+use crate::state::encoding::decode_message;
 use crate::tables::database_keys::past;
 use crate::tables::{slot_of, written_users};
 use crate::{Transaction, View};
@@ -38,8 +39,7 @@ fn record_key(transaction_id: u64) -> Bytes {
 
 /// Decodes a record.
 pub fn decode(stored: Bytes) -> Result<StoredCommit, Failure> {
-    StoredCommit::decode(stored)
-        .map_err(|error| Failure::corrupt(format!("cannot decode a commit record: {error}")))
+    decode_message(stored, "a commit record")
 }
 
 /// Returns all records.

@@ -58,6 +58,7 @@ use cirrus_proto::routing::slot;
 use prost::Message as _;
 
 use super::Footprint;
+use crate::state::encoding::decode_message;
 use crate::{Transaction, View};
 
 /// What all keys begin with.
@@ -105,12 +106,8 @@ fn bucket_key(bucket: u8) -> Bytes {
 
 /// Decodes a bucket.
 pub fn decode(stored: Bytes) -> Result<Vec<StoredLock>, Failure> {
-    match StoredLocks::decode(stored) {
-        Ok(bucket) => Ok(bucket.locks),
-        Err(error) => Err(Failure::corrupt(format!(
-            "cannot decode the stored locks: {error}"
-        ))),
-    }
+    let bucket: StoredLocks = decode_message(stored, "the stored locks")?;
+    Ok(bucket.locks)
 }
 
 /// Returns the locks in one bucket.
