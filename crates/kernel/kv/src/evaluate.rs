@@ -50,7 +50,7 @@ fn run(
     let reply = match &command.kind {
         Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, transaction)?),
         Some(Kind::Delete(request)) => {
-            reply::Kind::Delete(single_key::delete(request, transaction)?.response)
+            reply::Kind::Delete(single_key::delete(request, transaction)?)
         }
         Some(Kind::Increment(request)) => {
             reply::Kind::Increment(single_key::increment(request, transaction)?)

@@ -278,21 +278,13 @@ pub(crate) fn expire(
     })
 }
 
-/// The outcome of a delete.
-pub(crate) struct Deletion {
-    pub(crate) response: DeleteResponse,
-    /// Without a condition, this is true even if the key is missing.
-    pub(crate) condition_holds: bool,
-}
-
 /// Removes a key if it has a value and the request's condition holds.
 pub(crate) fn delete(
     request: &DeleteRequest,
     transaction: &mut Transaction<'_>,
-) -> Result<Deletion, Failure> {
+) -> Result<DeleteResponse, Failure> {
     let current = transaction.get_any(&request.key)?;
     let version = current.as_ref().map_or(0, |value| value.version);
-    let condition_holds = holds(request.condition.as_ref(), version);
 
     let mut response = DeleteResponse {
         deleted: false,
@@ -302,14 +294,13 @@ pub(crate) fn delete(
     if request.return_previous {
         response.previous = Some(previous_response(current.as_ref())?);
     }
-    if condition_holds && let Some(current) = &current {
+    if holds(request.condition.as_ref(), version)
+        && let Some(current) = &current
+    {
         transaction.remove_value(request.key.clone(), current)?;
         response.deleted = true;
     }
-    Ok(Deletion {
-        response,
-        condition_holds,
-    })
+    Ok(response)
 }
 
 /// Runs a put that is one of several operations. Fails with `CONDITION_FAILED` if the put's
@@ -330,11 +321,11 @@ pub(super) fn delete_or_fail(
     request: &DeleteRequest,
     transaction: &mut Transaction<'_>,
 ) -> Result<DeleteResponse, Failure> {
-    let deletion = delete(request, transaction)?;
-    if !deletion.condition_holds {
-        return Err(Failure::condition_failed(deletion.response.version));
+    let response = delete(request, transaction)?;
+    if !holds(request.condition.as_ref(), response.version) {
+        return Err(Failure::condition_failed(response.version));
     }
-    Ok(deletion.response)
+    Ok(response)
 }
 
 /// Like [`put_or_fail`], for a change of the expiry.
@@ -356,20 +347,31 @@ pub(crate) fn increment(
     transaction: &mut Transaction<'_>,
 ) -> Result<IncrementResponse, Failure> {
     let stored = transaction.stored(&request.key)?;
-    let mut counter = match &stored {
-        Some(stored) if transaction.is_live(stored) => Counter::parse(stored)?,
-        _ => Counter {
-            number: 0,
-            expires_at_ms: transaction.expiry_after(request.ttl_ms),
-            flags: 0,
-        },
+    let current = stored.as_ref().filter(|stored| transaction.is_live(stored));
+    let number = current.map_or(Ok(0), parse_counter)?;
+
+    let delta = request.delta;
+    let Some(sum) = number.checked_add(delta) else {
+        let message = format!(
+            "{number} plus {delta} does not fit in a signed 64-bit number; use a smaller \
+             increment, or reset the counter"
+        );
+        return Err(Failure::new(Reason::IntegerOverflow, message));
     };
 
-    counter.add(request.delta)?;
-
-    let version = transaction.put_over(stored.as_ref(), request.key.clone(), counter.to_value())?;
+    let expires_at_ms = match current {
+        Some(current) => current.expires_at_ms,
+        None => transaction.expiry_after(request.ttl_ms),
+    };
+    let counter = Value {
+        value: sum.to_string().into(),
+        expires_at_ms,
+        flags: current.map_or(0, |current| current.flags),
+        ..Value::default()
+    };
+    let version = transaction.put_over(stored.as_ref(), request.key.clone(), counter)?;
     Ok(IncrementResponse {
-        value: counter.number,
+        value: sum,
         version,
     })
 }
@@ -378,47 +380,6 @@ pub(crate) fn increment(
 pub(super) fn parse_counter(value: &Value) -> Result<i64, Failure> {
     value.value_type().check_is_string()?;
     parse_integer(&value.value).ok_or_else(not_a_number)
-}
-
-/// A value that is a number, with the metadata that an increment keeps.
-struct Counter {
-    number: i64,
-    expires_at_ms: u64,
-    flags: u32,
-}
-
-impl Counter {
-    /// Fails with `WRONG_TYPE` or `NOT_A_NUMBER`.
-    fn parse(value: &Value) -> Result<Counter, Failure> {
-        Ok(Counter {
-            number: parse_counter(value)?,
-            expires_at_ms: value.expires_at_ms,
-            flags: value.flags,
-        })
-    }
-
-    /// Fails with `INTEGER_OVERFLOW`.
-    fn add(&mut self, delta: i64) -> Result<(), Failure> {
-        let number = self.number;
-        let Some(sum) = number.checked_add(delta) else {
-            let message = format!(
-                "{number} plus {delta} does not fit in a signed 64-bit number; use a smaller \
-                 increment, or reset the counter"
-            );
-            return Err(Failure::new(Reason::IntegerOverflow, message));
-        };
-        self.number = sum;
-        Ok(())
-    }
-
-    fn to_value(&self) -> Value {
-        Value {
-            value: self.number.to_string().into(),
-            expires_at_ms: self.expires_at_ms,
-            flags: self.flags,
-            ..Value::default()
-        }
-    }
 }
 
 /// Returns the response to a read that has found this value, or none.

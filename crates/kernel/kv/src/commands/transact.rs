@@ -243,10 +243,7 @@ fn compare_holds(compare: &Compare, transaction: &Transaction<'_>) -> Result<boo
             found.value.cmp(value)
         }
         Some(Target::Number(number)) => {
-            let found_number = match &found {
-                Some(found) => single_key::parse_counter(found)?,
-                None => 0,
-            };
+            let found_number = found.as_ref().map_or(Ok(0), single_key::parse_counter)?;
             found_number.cmp(number)
         }
         None => return Err(missing_target()),
