@@ -21,7 +21,7 @@ const FAILURES_MAX: usize = 1000;
 
 impl Internal for RunBackfill {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Call, Shards::Data, Cost::Long, Space::Needed)
+        Properties::in_data_shards(Cause::Call, Cost::Long, Space::Needed)
             .seeded()
             .with_quota(QuotaRule::Enforced)
     }
@@ -39,7 +39,7 @@ impl Internal for AdvanceBackfill {
 
 impl Internal for SweepBackfillMarks {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Expiry, Shards::Data, Cost::Long, Space::NotNeeded)
+        Properties::in_data_shards(Cause::Expiry, Cost::Long, Space::NotNeeded)
             .with_quota(QuotaRule::CountedOnly)
     }
 

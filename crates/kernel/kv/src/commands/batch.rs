@@ -11,9 +11,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use super::description::{
-    Cost, Description, MayRead, Properties, Require, Shards, Space, has_request_id,
-};
+use super::description::{Cost, Description, MayRead, Properties, Require, Space, has_request_id};
 use super::scope::Scope;
 use super::{single_key, sql};
 use crate::Transaction;
@@ -54,7 +52,7 @@ impl Description for BatchRequest {
             Space::Needed
         };
 
-        Properties::new(Cause::Batch, Shards::Data, cost, space)
+        Properties::in_data_shards(Cause::Batch, cost, space)
             .seeded()
             .storing_refusals()
     }

@@ -10,9 +10,9 @@ use cirrus_proto::value::VALUE_DEPTH_MAX;
 use prost::Message;
 
 use super::batch::at_operation;
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space};
+use super::description::{Cost, Description, Properties, Require, Right, Space};
 use super::scope::Scope;
-use crate::state::bounds::{check_key, check_total_bytes};
+use crate::state::bounds::{above_limit, check_key, check_total_bytes};
 
 /// Maximum number of keys and arguments of a call, not counting its first key.
 const ARGUMENTS_MAX: usize = 1000;
@@ -33,7 +33,7 @@ impl Description for CallRequest {
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Call, Shards::Data, Cost::Procedure, Space::Needed)
+        Properties::in_data_shards(Cause::Call, Cost::Procedure, Space::Needed)
             .seeded()
             .storing_refusals()
     }
@@ -108,9 +108,7 @@ fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure
             "the call has {count} keys and arguments after the first key, above the limit of \
              {ARGUMENTS_MAX}; pass the data in one list, or make several calls"
         );
-        return Err(Failure::invalid_field("args", problem)
-            .with("actual", count)
-            .with("limit", ARGUMENTS_MAX));
+        return Err(above_limit("args", problem, count, ARGUMENTS_MAX));
     }
 
     for (index, value) in request.values.iter().enumerate() {

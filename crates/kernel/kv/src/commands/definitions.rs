@@ -23,6 +23,7 @@ use super::backfills;
 use super::batch::at_operation;
 use super::description::{Cost, Description, INTERNAL, Properties, Require, Space, has_request_id};
 use crate::schedules;
+use crate::state::bounds::above_limit;
 
 /// Maximum length in bytes of an author's name, for example in `uploaded_by`.
 const AUTHOR_BYTES_MAX: usize = 128;
@@ -156,9 +157,7 @@ pub(super) fn check_schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Re
     let limit = limits.write_set_bytes / 2;
     if bytes > limit {
         let problem = format!("the schema is {bytes} bytes in all, above the limit of {limit}");
-        return Err(Failure::invalid_field("ddl", problem)
-            .with("actual", bytes)
-            .with("limit", limit));
+        return Err(above_limit("ddl", problem, bytes, limit));
     }
     Ok(())
 }
@@ -222,9 +221,7 @@ pub(super) fn check_canary_percent(percent: u32) -> Result<(), Failure> {
 fn check_pins(pins: &[LibraryPin]) -> Result<(), Failure> {
     if pins.len() > PINS_MAX {
         let problem = format!("{} pins, above the limit of {PINS_MAX}", pins.len());
-        return Err(Failure::invalid_field("pins", problem)
-            .with("actual", pins.len())
-            .with("limit", PINS_MAX));
+        return Err(above_limit("pins", problem, pins.len(), PINS_MAX));
     }
 
     for (index, pin) in pins.iter().enumerate() {
@@ -268,9 +265,7 @@ fn check_library_limit(field: &str, value: Option<u32>, most: u32) -> Result<(),
         && actual > most
     {
         let problem = format!("must be 1 to {most}, or 0 for no limit, not {actual}");
-        return Err(Failure::invalid_field(field, problem)
-            .with("actual", actual)
-            .with("limit", most));
+        return Err(above_limit(field, problem, actual as usize, most as usize));
     }
     Ok(())
 }
@@ -287,9 +282,7 @@ pub(super) fn check_limit(
 ) -> Result<(), Failure> {
     if actual > limit {
         let problem = format!("is {actual} {unit}, above the limit of {limit}");
-        return Err(Failure::invalid_field(field, problem)
-            .with("actual", actual)
-            .with("limit", limit));
+        return Err(above_limit(field, problem, actual, limit));
     }
     Ok(())
 }

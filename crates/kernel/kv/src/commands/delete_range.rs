@@ -13,9 +13,7 @@ use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::{Cause, DeleteRangeRequest, DeleteRangeResponse, SlotRange};
 use cirrus_proto::{Failure, Reason};
 
-use super::description::{
-    Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
-};
+use super::description::{Cost, Description, Properties, Require, Right, Space, has_request_id};
 use super::scope::Scope;
 use crate::transactions::{Reach, only_user};
 use crate::{KeyRange, KeyScope, Transaction, Value, check_bound, common_prefix};
@@ -35,7 +33,7 @@ impl Description for DeleteRangeRequest {
     fn properties(&self) -> Properties {
         // Each key is read, and then deleted.
         let cost = Cost::Values(2 * STEP_KEYS);
-        Properties::new(Cause::Delete, Shards::Data, cost, Space::NotNeeded)
+        Properties::in_data_shards(Cause::Delete, cost, Space::NotNeeded)
     }
 
     fn scope(&self) -> Scope<'_> {

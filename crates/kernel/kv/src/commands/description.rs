@@ -128,6 +128,11 @@ impl Properties {
         }
     }
 
+    /// Returns those of a command that only data shards evaluate.
+    pub(crate) const fn in_data_shards(cause: Cause, cost: Cost, space: Space) -> Self {
+        Properties::new(cause, Shards::Data, cost, space)
+    }
+
     /// Returns those of the cluster's own upkeep, which must go on while the disks are full.
     pub(super) const fn maintenance(shards: Shards, cost: Cost) -> Self {
         Properties::new(Cause::Maintenance, shards, cost, Space::NotNeeded)

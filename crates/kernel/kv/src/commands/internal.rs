@@ -122,7 +122,7 @@ impl Internal for RequireCatalog {
 
 impl Internal for RunSchedule {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Schedule, Shards::Data, Cost::Long, Space::Needed)
+        Properties::in_data_shards(Cause::Schedule, Cost::Long, Space::Needed)
             .after_catalog(self.catalog_index)
     }
 
@@ -137,7 +137,7 @@ impl Internal for RunSchedule {
 
 impl Internal for SqlUpgrade {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::SqlUpgrade, Shards::Data, Cost::Long, Space::Needed)
+        Properties::in_data_shards(Cause::SqlUpgrade, Cost::Long, Space::Needed)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -175,7 +175,7 @@ impl Internal for SweepExpired {
 
 impl Internal for SweepPages {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Expiry, Shards::Data, Cost::Long, Space::NotNeeded).leaders_own()
+        Properties::in_data_shards(Cause::Expiry, Cost::Long, Space::NotNeeded).leaders_own()
     }
 }
 
@@ -193,7 +193,7 @@ impl Internal for DropLeftovers {
 
 impl Internal for BackfillTagIndex {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Maintenance, Shards::Data, Cost::Long, Space::Needed).leaders_own()
+        Properties::in_data_shards(Cause::Maintenance, Cost::Long, Space::Needed).leaders_own()
     }
 }
 
@@ -210,8 +210,7 @@ impl Internal for RestoreUser {
             Some(Step::Publish(_)) => QuotaRule::CountedOnly,
             _ => QuotaRule::EnforcedForClients,
         };
-        Properties::new(Cause::Restore, Shards::Data, Cost::Long, Space::Needed)
-            .with_quota(quota_rule)
+        Properties::in_data_shards(Cause::Restore, Cost::Long, Space::Needed).with_quota(quota_rule)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -257,7 +256,7 @@ impl Internal for CordonUsers {
 
 impl Internal for RemoveErased {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Delete, Shards::Data, Cost::Long, Space::NotNeeded).not_isolated()
+        Properties::in_data_shards(Cause::Delete, Cost::Long, Space::NotNeeded).not_isolated()
     }
 }
 

@@ -7,9 +7,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
 
-use super::description::{
-    Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
-};
+use super::description::{Cost, Description, Properties, Require, Right, Space, has_request_id};
 use super::scope::Scope;
 use crate::state::bounds::{check_key, check_value};
 use crate::{Transaction, Value};
@@ -26,7 +24,7 @@ impl Description for ChangeItem {
             Mode::Increment | Mode::Decrement => (Cause::Increment, Space::Needed),
             _ => (Cause::Put, Space::Needed),
         };
-        Properties::new(cause, Shards::Data, Cost::Small, space).storing_refusals()
+        Properties::in_data_shards(cause, Cost::Small, space).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use super::batch::check_count;
 use super::description::{
-    Cost, Description, Dispatch, Properties, QuotaRule, Require, Right, Shards, Space,
+    Cost, Description, Dispatch, Properties, QuotaRule, Require, Right, Space,
 };
 use super::scope::Scope;
 use crate::check_key;
@@ -52,7 +52,7 @@ impl Description for RedisExecute {
         } else {
             Dispatch::Executor
         };
-        Properties::new(Cause::Redis, Shards::Data, Cost::Procedure, space)
+        Properties::in_data_shards(Cause::Redis, Cost::Procedure, space)
             .dispatched(dispatch)
             .seeded()
     }
@@ -112,7 +112,7 @@ impl Description for RedisCommit {
         } else {
             Space::Needed
         };
-        Properties::new(Cause::Redis, Shards::Data, Cost::Long, space)
+        Properties::in_data_shards(Cause::Redis, Cost::Long, space)
             .leaders_own()
             .under_local_lock()
             // The unit was checked as a whole. Even a removal takes more space until the sweep.

@@ -11,7 +11,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 
 use super::description::{
-    Cost, Description, MayRead, Properties, Require, Right, Shards, Space, has_request_id,
+    Cost, Description, MayRead, Properties, Require, Right, Space, has_request_id,
 };
 use super::scope::Scope;
 use crate::state::bounds::{check_key, check_value};
@@ -21,7 +21,7 @@ impl Description for PutRequest {
     has_request_id!();
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Put, Shards::Data, Cost::Small, Space::Needed).storing_refusals()
+        Properties::in_data_shards(Cause::Put, Cost::Small, Space::Needed).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -53,8 +53,7 @@ impl Description for DeleteRequest {
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Delete, Shards::Data, Cost::Small, Space::NotNeeded)
-            .storing_refusals()
+        Properties::in_data_shards(Cause::Delete, Cost::Small, Space::NotNeeded).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -87,8 +86,7 @@ impl Description for IncrementRequest {
     has_request_id!();
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Increment, Shards::Data, Cost::Small, Space::Needed)
-            .storing_refusals()
+        Properties::in_data_shards(Cause::Increment, Cost::Small, Space::Needed).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -110,7 +108,7 @@ impl Description for ExpireRequest {
 
     fn properties(&self) -> Properties {
         // The value is stored again, with its new expiry.
-        Properties::new(Cause::Put, Shards::Data, Cost::Small, Space::Needed).storing_refusals()
+        Properties::in_data_shards(Cause::Put, Cost::Small, Space::Needed).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -15,7 +15,7 @@ use cirrus_proto::v1::{
 use prost::Message;
 
 use super::description::{
-    Cost, Description, Dispatch, Properties, Require, Right, Shards, Space, has_request_id,
+    Cost, Description, Dispatch, Properties, Require, Right, Space, has_request_id,
 };
 use super::scope::Scope;
 use crate::state::bounds::{check_total_bytes, check_write_set};
@@ -37,7 +37,7 @@ impl Description for SqlExecute {
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed)
+        Properties::in_data_shards(Cause::Sql, Cost::Sql, Space::Needed)
             .seeded()
             .storing_refusals()
     }
@@ -72,10 +72,8 @@ impl Description for SqlRemove {
     }
 
     fn properties(&self) -> Properties {
-        Properties {
-            stores_refusals: true,
-            ..Properties::new(Cause::SqlRemove, Shards::Data, Cost::Long, Space::NotNeeded)
-        }
+        Properties::in_data_shards(Cause::SqlRemove, Cost::Long, Space::NotNeeded)
+            .storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -107,8 +105,7 @@ impl Description for SqlImport {
         } else {
             Dispatch::Executor
         };
-        Properties::new(Cause::SqlImport, Shards::Data, Cost::Long, Space::Needed)
-            .dispatched(dispatch)
+        Properties::in_data_shards(Cause::SqlImport, Cost::Long, Space::Needed).dispatched(dispatch)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -132,7 +129,7 @@ impl Description for SqlRunRequest {
     has_request_id!();
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::NotNeeded)
+        Properties::in_data_shards(Cause::Sql, Cost::Sql, Space::NotNeeded)
             .dispatched(Dispatch::Service)
     }
 
@@ -189,7 +186,7 @@ impl Description for SqlOneShotStatement {
     }
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed).leaders_own()
+        Properties::in_data_shards(Cause::Sql, Cost::Sql, Space::Needed).leaders_own()
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -212,7 +209,7 @@ impl Description for SqlOneShotBatch {
     has_request_id!();
 
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Sql, Shards::Data, Cost::Sql, Space::Needed)
+        Properties::in_data_shards(Cause::Sql, Cost::Sql, Space::Needed)
             .dispatched(Dispatch::Service)
     }
 
@@ -263,7 +260,7 @@ impl Description for SqlCommit {
             }
             _ => (Cost::Small, Space::NotNeeded),
         };
-        Properties::new(cause, Shards::Data, cost, space)
+        Properties::in_data_shards(cause, cost, space)
             .leaders_own()
             .under_local_lock()
     }
@@ -321,7 +318,8 @@ fn require_write_and_read(
     require(Right::ReadDatabase(database))
 }
 
-fn required<R>(request: Option<&R>) -> Result<&R, Failure> {
+/// Returns the request that a command wraps.
+pub(super) fn required<R>(request: Option<&R>) -> Result<&R, Failure> {
     request.ok_or_else(|| Failure::invalid_internal_field("request", "must be set"))
 }
 

@@ -21,7 +21,7 @@ impl Internal for RunTimer {
         } else {
             Cause::Timer
         };
-        Properties::new(cause, Shards::Data, Cost::Long, Space::Needed)
+        Properties::in_data_shards(cause, Cost::Long, Space::Needed)
             .leaders_own()
             .with_quota(QuotaRule::Enforced)
     }
@@ -36,7 +36,7 @@ impl Internal for RunTimer {
 
 impl Internal for DeliverMessages {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Message, Shards::Data, Cost::Long, Space::Needed)
+        Properties::in_data_shards(Cause::Message, Cost::Long, Space::Needed)
     }
 
     /// It names no user, so that it queues behind nobody's commands while it has its sender locked.
@@ -53,7 +53,7 @@ impl Internal for AdvanceTimers {
 
 impl Internal for ChangeUserTimers {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Timer, Shards::Data, Cost::Long, Space::NotNeeded)
+        Properties::in_data_shards(Cause::Timer, Cost::Long, Space::NotNeeded)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -63,7 +63,7 @@ impl Internal for ChangeUserTimers {
 
 impl Internal for ImportUserTimers {
     fn properties(&self) -> Properties {
-        Properties::new(Cause::Timer, Shards::Data, Cost::Long, Space::Needed)
+        Properties::in_data_shards(Cause::Timer, Cost::Long, Space::Needed)
             .with_quota(QuotaRule::Enforced)
     }
 

@@ -17,7 +17,7 @@ use cirrus_proto::v1::{
 use prost::Message as _;
 
 use super::batch::{ReturnedBytes, at_operation, bytes_at_least, check_count, check_nested};
-use super::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space};
+use super::description::{Cost, Description, MayRead, Properties, Require, Right, Space};
 use super::scope::Scope;
 use super::single_key;
 use crate::Transaction;
@@ -65,8 +65,7 @@ impl Description for TransactRequest {
         } else {
             Space::NotNeeded
         };
-        Properties::new(Cause::Transact, Shards::Data, Cost::Values(values), space)
-            .storing_refusals()
+        Properties::in_data_shards(Cause::Transact, Cost::Values(values), space).storing_refusals()
     }
 
     fn scope(&self) -> Scope<'_> {

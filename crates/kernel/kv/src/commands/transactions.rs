@@ -4,18 +4,19 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ForgetCommit, Lock, ReadCall, Resolve, Unlock};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{CallRequest, Cause, RequestId, SlotRange};
+use cirrus_proto::v1::{Cause, RequestId, SlotRange};
 
 use super::description::{
-    Cost, Description, Dispatch, Properties, QuotaRule, Require, Right, Shards, Space,
+    Cost, Description, Dispatch, Properties, QuotaRule, Require, Right, Space,
 };
 use super::internal::Internal;
 use super::scope::Scope;
+use super::sql::required;
 
 /// Returns the properties that the steps of a transaction share. A restore needs locks and commit
 /// records, so their cause is not `Maintenance`, which archives leave out.
 const fn step_properties(cost: Cost, space: Space) -> Properties {
-    Properties::new(Cause::Transact, Shards::Data, cost, space).not_isolated()
+    Properties::in_data_shards(Cause::Transact, cost, space).not_isolated()
 }
 
 impl Internal for Lock {
@@ -68,17 +69,11 @@ impl Internal for ForgetCommit {
     }
 }
 
-fn request_of(call: &ReadCall) -> Result<&CallRequest, Failure> {
-    call.request
-        .as_ref()
-        .ok_or_else(|| Failure::invalid_internal_field("request", "must be set"))
-}
-
 impl Description for ReadCall {
     fn properties(&self) -> Properties {
         // The call has waited for its share when it ran as a query. If it waited again, the time
         // charged for that run could keep it from ever finishing.
-        Properties::new(Cause::Call, Shards::Data, Cost::Procedure, Space::NotNeeded)
+        Properties::in_data_shards(Cause::Call, Cost::Procedure, Space::NotNeeded)
             .dispatched(Dispatch::Continuation)
             .seeded()
     }
@@ -90,12 +85,12 @@ impl Description for ReadCall {
     }
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
-        request_of(self)?.validate(limits)
+        required(self.request.as_ref())?.validate(limits)
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require(Right::Call {
-            request: request_of(self)?,
+            request: required(self.request.as_ref())?,
             read_only: true,
         })
     }

@@ -35,9 +35,14 @@ pub(crate) fn check_total_bytes(field: &str, bytes: usize, limits: &Limits) -> R
     let limit = limits.write_set_bytes;
     if bytes > limit {
         let problem = format!("the total size is {bytes} bytes, above the limit of {limit}");
-        return Err(Failure::invalid_field(field, problem)
-            .with("actual", bytes)
-            .with("limit", limit));
+        return Err(above_limit(field, problem, bytes, limit));
     }
     Ok(())
+}
+
+/// Creates the `INVALID_FIELD` failure for a number that is above its limit.
+pub(crate) fn above_limit(field: &str, problem: String, actual: usize, limit: usize) -> Failure {
+    Failure::invalid_field(field, problem)
+        .with("actual", actual)
+        .with("limit", limit)
 }

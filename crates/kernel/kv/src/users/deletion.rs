@@ -23,8 +23,8 @@ use crate::tables::database_keys::{database_of_entry, entries_prefix, past, set_
 use crate::tables::{DatabaseId, timer_keys};
 use crate::timers::{Timer, import_marks};
 use crate::{
-    Cost, Description, Properties, Require, Right, Scope, Shards, Space, Transaction, View,
-    ViewError, page_sets,
+    Cost, Description, Properties, Require, Right, Scope, Space, Transaction, View, ViewError,
+    page_sets,
 };
 
 /// A step ends once it has this many entries or bytes, so that it never holds up its shard for
@@ -42,7 +42,7 @@ impl Description for DeleteUserRequest {
     fn properties(&self) -> Properties {
         // Each entry is read, and then deleted.
         let cost = Cost::Values(2 * STEP_ENTRIES);
-        Properties::new(Cause::Delete, Shards::Data, cost, Space::NotNeeded)
+        Properties::in_data_shards(Cause::Delete, cost, Space::NotNeeded)
     }
 
     fn scope(&self) -> Scope<'_> {
