@@ -4,9 +4,10 @@
 use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::{Limits, check_response_bytes};
 use cirrus_proto::v1::write_operation::Operation;
+use cirrus_proto::v1::write_result::Result as OperationResult;
 use cirrus_proto::v1::{
     BatchRequest, BatchResponse, Cause, GetResponse, PutRequest, RequestId, SqlExecuteRequest,
-    SqlExecuteResponse, WriteResult, write_result,
+    SqlExecuteResponse, WriteResult,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
@@ -28,7 +29,7 @@ impl Description for BatchRequest {
         // Only a delete can show something of a key without the right to read it.
         for (write, result) in self.operations.iter().zip(&mut response.results) {
             if let Some(Operation::Delete(delete)) = &write.operation
-                && let Some(write_result::Result::Delete(deleted)) = &mut result.result
+                && let Some(OperationResult::Delete(deleted)) = &mut result.result
             {
                 single_key::redact_delete(delete, deleted, may_read);
             }
@@ -121,10 +122,7 @@ fn check_operation(operation: Option<&Operation>, limits: &Limits) -> Result<usi
             // The size of its writes is checked when the statements run.
             Ok(0)
         }
-        None => Err(Failure::invalid_field(
-            "operation",
-            "must be set to put, delete, increment, expire or sql",
-        )),
+        None => Err(missing_operation()),
     }
 }
 
@@ -209,34 +207,33 @@ fn run_operation(
     transaction: &mut Transaction<'_>,
     sql: &mut RunSql<'_>,
     returned: &mut ReturnedBytes,
-) -> Result<write_result::Result, Failure> {
+) -> Result<OperationResult, Failure> {
     transaction.check_reads()?;
 
-    match operation {
+    let result = match operation {
         Some(Operation::Put(put)) => {
-            let response = single_key::put_or_fail(put, transaction)?;
-            returned.add(response.previous.as_deref(), transaction.limits())?;
-            Ok(write_result::Result::Put(response))
+            OperationResult::Put(single_key::put_or_fail(put, transaction, returned)?)
         }
         Some(Operation::Delete(delete)) => {
-            let response = single_key::delete_or_fail(delete, transaction)?;
-            returned.add(response.previous.as_deref(), transaction.limits())?;
-            Ok(write_result::Result::Delete(response))
+            OperationResult::Delete(single_key::delete_or_fail(delete, transaction, returned)?)
         }
         Some(Operation::Increment(increment)) => {
-            let response = single_key::increment(increment, transaction)?;
-            Ok(write_result::Result::Increment(response))
+            OperationResult::Increment(single_key::increment(increment, transaction)?)
         }
         Some(Operation::Expire(expire)) => {
-            let response = single_key::expire_or_fail(expire, transaction)?;
-            Ok(write_result::Result::Expire(response))
+            OperationResult::Expire(single_key::expire_or_fail(expire, transaction)?)
         }
-        Some(Operation::Sql(request)) => Ok(write_result::Result::Sql(sql(request, transaction)?)),
-        None => Err(Failure::invalid_field(
-            "operation",
-            "must be set to put, delete, increment, expire or sql",
-        )),
-    }
+        Some(Operation::Sql(request)) => OperationResult::Sql(sql(request, transaction)?),
+        None => return Err(missing_operation()),
+    };
+    Ok(result)
+}
+
+fn missing_operation() -> Failure {
+    Failure::invalid_field(
+        "operation",
+        "must be set to put, delete, increment, expire or sql",
+    )
 }
 
 /// The total size of the values in a response. It is limited, since a request of a few bytes could

@@ -10,6 +10,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason};
 
+use super::batch::ReturnedBytes;
 use super::description::{
     Cost, Description, MayRead, Properties, Require, Right, Space, has_request_id,
 };
@@ -302,15 +303,18 @@ pub(crate) fn delete(
 }
 
 /// Runs a put that is one of several operations. Fails with `CONDITION_FAILED` if the put's
-/// condition does not hold, so that the other operations do not take effect without it.
+/// condition does not hold, so that the other operations do not take effect without it. Counts the
+/// previous value if it returns one.
 pub(super) fn put_or_fail(
     request: &PutRequest,
     transaction: &mut Transaction<'_>,
+    returned: &mut ReturnedBytes,
 ) -> Result<PutResponse, Failure> {
     let response = put(request, transaction)?;
     if !response.applied {
         return Err(Failure::condition_failed(response.version));
     }
+    returned.add(response.previous.as_deref(), transaction.limits())?;
     Ok(response)
 }
 
@@ -318,11 +322,13 @@ pub(super) fn put_or_fail(
 pub(super) fn delete_or_fail(
     request: &DeleteRequest,
     transaction: &mut Transaction<'_>,
+    returned: &mut ReturnedBytes,
 ) -> Result<DeleteResponse, Failure> {
     let response = delete(request, transaction)?;
     if !holds(request.condition.as_ref(), response.version) {
         return Err(Failure::condition_failed(response.version));
     }
+    returned.add(response.previous.as_deref(), transaction.limits())?;
     Ok(response)
 }
 

@@ -153,10 +153,7 @@ fn check_operation(operation: &TransactOperation, limits: &Limits) -> Result<usi
             check_nested(expire, limits)?;
             Ok(0)
         }
-        None => Err(Failure::invalid_field(
-            "operation",
-            "must be set to get, put, delete, increment or expire",
-        )),
+        None => Err(missing_operation()),
     }
 }
 
@@ -270,33 +267,32 @@ fn run_operation(
 ) -> Result<OperationResult, Failure> {
     transaction.check_reads()?;
 
-    match &operation.operation {
+    let result = match &operation.operation {
         Some(Operation::Get(get)) => {
             let response = single_key::get_response(transaction.get(&get.key)?);
             returned.add(Some(&response), transaction.limits())?;
-            Ok(OperationResult::Get(response))
+            OperationResult::Get(response)
         }
         Some(Operation::Put(put)) => {
-            let response = single_key::put_or_fail(put, transaction)?;
-            returned.add(response.previous.as_deref(), transaction.limits())?;
-            Ok(OperationResult::Put(response))
+            OperationResult::Put(single_key::put_or_fail(put, transaction, returned)?)
         }
         Some(Operation::Delete(delete)) => {
-            let response = single_key::delete_or_fail(delete, transaction)?;
-            returned.add(response.previous.as_deref(), transaction.limits())?;
-            Ok(OperationResult::Delete(response))
+            OperationResult::Delete(single_key::delete_or_fail(delete, transaction, returned)?)
         }
         Some(Operation::Increment(increment)) => {
-            let response = single_key::increment(increment, transaction)?;
-            Ok(OperationResult::Increment(response))
+            OperationResult::Increment(single_key::increment(increment, transaction)?)
         }
         Some(Operation::Expire(expire)) => {
-            let response = single_key::expire_or_fail(expire, transaction)?;
-            Ok(OperationResult::Expire(response))
+            OperationResult::Expire(single_key::expire_or_fail(expire, transaction)?)
         }
-        None => Err(Failure::invalid_field(
-            "operation",
-            "must be set to get, put, delete, increment or expire",
-        )),
-    }
+        None => return Err(missing_operation()),
+    };
+    Ok(result)
+}
+
+fn missing_operation() -> Failure {
+    Failure::invalid_field(
+        "operation",
+        "must be set to get, put, delete, increment or expire",
+    )
 }
