@@ -166,13 +166,7 @@ pub(crate) fn sweep(
 
     let start = mark_expiries_from(expiry_ms(request.first_started_at_ms));
     let end = mark_expiries_from(expiry_ms(request.last_started_at_ms).saturating_add(1));
-    let index_keys = first_keys(
-        transaction,
-        Table::Objects,
-        &start,
-        Some(&end),
-        SWEEP_MARKS_MAX,
-    )?;
+    let index_keys = first_keys(transaction, Table::Objects, &start, &end, SWEEP_MARKS_MAX)?;
 
     let removed = index_keys.len();
     for index_key in index_keys {

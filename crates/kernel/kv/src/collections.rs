@@ -6,13 +6,14 @@
 //! from another shard. A [`sweep`] therefore asks the key in page 0.
 
 use std::borrow::Cow;
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Effect, StoredCollection, SweepOutcome, Table};
 
 use crate::page_sets::{self, Stageable};
+use crate::state::view::stop_if;
 use crate::tables::collection_keys::{self, PageSet};
 use crate::transactions::locks::may_be_locked;
 use crate::{Transaction, Value};
@@ -69,10 +70,7 @@ impl Stageable for PageSet<'_> {
                     .map(|number| self.page_key(u64::from_be_bytes(*number))),
             );
             keys.push(Bytes::copy_from_slice(list_key));
-            if keys.len() >= count {
-                return ControlFlow::Break(());
-            }
-            ControlFlow::Continue(())
+            stop_if(keys.len() >= count)
         };
         let start = self.page_key(free_lists_start(owner.free_lists));
         let end = self.page_key(u64::MAX);

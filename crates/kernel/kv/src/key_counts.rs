@@ -8,6 +8,7 @@ use cirrus_proto::internal::v1::{KeyCount, Table};
 
 use crate::View;
 use crate::state::encoding::{decode_expiry_key, decode_header, is_expired};
+use crate::state::view::{stop_if, try_scan};
 use crate::tables::database_keys::past;
 
 /// Work is measured in bytes that a scan reads. Stepping to the next key counts as this many.
@@ -48,24 +49,18 @@ impl Tally {
             at_ms,
             ..Tally::default()
         };
-        let mut outcome = Ok(());
         let end = end_of(selection.prefix);
-        view.scan(
-            Table::Data,
-            selection.prefix,
-            end.as_deref(),
-            &mut |key, stored| {
+        try_scan(
+            |visit| view.scan(Table::Data, selection.prefix, end.as_deref(), visit),
+            |key, stored| {
                 tally.scan_work += STEP_WORK + key.len() + stored.len();
                 if (selection.filter)(key) {
-                    outcome = tally.add(stored);
+                    tally.add(stored)?;
                 }
-                match outcome {
-                    Ok(()) => ControlFlow::Continue(()),
-                    Err(_) => ControlFlow::Break(()),
-                }
+                Ok(ControlFlow::Continue(()))
             },
         )?;
-        outcome.map(|()| tally)
+        Ok(tally)
     }
 
     /// Turns the tally of the state `old` into that of `new` at the time `now_ms`. `changed` must
@@ -161,10 +156,7 @@ impl<'a> ChangedKeys<'a> {
         }
 
         self.work_left = self.work_left.saturating_sub(work);
-        match self.work_left {
-            0 => ControlFlow::Break(()),
-            _ => ControlFlow::Continue(()),
-        }
+        stop_if(self.work_left == 0)
     }
 
     /// Adds the keys that have expired between two times, and that no sweep has removed yet.
@@ -177,16 +169,13 @@ impl<'a> ChangedKeys<'a> {
         let start = after_ms.saturating_add(1).to_be_bytes();
         let end = until_ms.saturating_add(1).to_be_bytes();
 
-        let mut outcome = Ok(());
-        let mut visit = |index_key: &[u8], _: &[u8]| match decode_expiry_key(index_key) {
-            Ok((_, key)) => self.add(key),
-            Err(failure) => {
-                outcome = Err(failure);
-                ControlFlow::Break(())
-            }
-        };
-        view.scan(Table::Expiry, &start, Some(&end), &mut visit)?;
-        outcome
+        try_scan(
+            |visit| view.scan(Table::Expiry, &start, Some(&end), visit),
+            |index_key, _| {
+                let (_, key) = decode_expiry_key(index_key)?;
+                Ok(self.add(key))
+            },
+        )
     }
 }
 

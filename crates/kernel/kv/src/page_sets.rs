@@ -30,7 +30,7 @@
 //! A record is a [`StoredPageSet`], in `TABLE_OBJECTS` like the pages. [`Stageable`] says what
 //! differs between the kinds of sets.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, StoredPageSet, SweepOutcome, Table};
@@ -38,6 +38,7 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use crate::state::encoding::decode_message;
+use crate::state::view::stop_if;
 use crate::sweep::first_keys;
 use crate::{Transaction, effect};
 
@@ -211,11 +212,7 @@ fn due_sets<S: Stageable>(transaction: &Transaction<'_>) -> Result<Vec<S>, Failu
             sets.push(set);
         }
 
-        if sets.len() < SWEPT_MAX {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+        stop_if(sets.len() >= SWEPT_MAX)
     };
 
     let start = [S::RECORDS];
@@ -235,7 +232,7 @@ fn delete_unused_pages<S: Stageable>(
         return Ok(0);
     };
 
-    let mut keys = first_keys(transaction, Table::Objects, &start, Some(&end), pages_max)?;
+    let mut keys = first_keys(transaction, Table::Objects, &start, &end, pages_max)?;
     if keys.len() < pages_max {
         keys.extend(set.freed_pages(pages_max - keys.len(), transaction)?);
     }

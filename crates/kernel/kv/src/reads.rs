@@ -16,6 +16,7 @@ use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair, ValueType};
 use crate::commands::single_key::get_response;
 use crate::state::bounds::check_key;
 use crate::state::encoding::{ValueHeader, decode_borrowed, decode_value, is_expired};
+use crate::state::view::try_scan;
 use crate::users::UserView;
 use crate::{ExpiryCheck, ShardHead, Value, View};
 
@@ -106,18 +107,11 @@ pub fn shard_scan(
         visited_bytes: 0,
     };
 
-    let mut outcome = Ok(());
-    let mut visit = |key: &[u8], stored: &[u8]| match page.visit(key, stored) {
-        Ok(flow) => flow,
-        Err(failure) => {
-            outcome = Err(failure);
-            ControlFlow::Break(())
-        }
-    };
     let end = (!request.end.is_empty()).then_some(&request.end[..]);
-    view.scan_in(direction, Table::Data, &request.start, end, &mut visit)?;
-
-    outcome?;
+    try_scan(
+        |visit| view.scan_in(direction, Table::Data, &request.start, end, visit),
+        |key, stored| page.visit(key, stored),
+    )?;
     Ok(page.into_result())
 }
 

@@ -34,6 +34,7 @@ use cirrus_proto::v1::{
 use prost::Message;
 
 use crate::state::encoding::decode_message;
+use crate::state::view::try_scan;
 use crate::{Transaction, View};
 
 const PREFIX: &[u8] = b"schedule/";
@@ -218,21 +219,15 @@ pub fn of_schedule(
 /// INTERNAL if the state is unreadable.
 pub fn recorded(view: &dyn View) -> Result<Vec<(String, u64)>, Failure> {
     let mut schedules = Vec::new();
-    let mut outcome = Ok(());
-    let mut visit = |key: &[u8], stored: &[u8]| match decode(Bytes::copy_from_slice(stored)) {
-        Ok(record) => {
+    try_scan(
+        |visit| view.scan(Table::Meta, PREFIX, Some(PREFIX_END), visit),
+        |key, stored| {
+            let record = decode(Bytes::copy_from_slice(stored))?;
             let name = String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
             schedules.push((name, record.schedule_id));
-            ControlFlow::Continue(())
-        }
-        Err(failure) => {
-            outcome = Err(failure);
-            ControlFlow::Break(())
-        }
-    };
-    view.scan(Table::Meta, PREFIX, Some(PREFIX_END), &mut visit)?;
-
-    outcome?;
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
     Ok(schedules)
 }
 

@@ -13,8 +13,10 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Command, Done, OwnSlots, SplitShard, StatePosition, Table};
+use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::SlotRange;
 
+use crate::state::view::{WithErased, try_scan};
 use crate::tables::{self, Ownership, TableDescription};
 use crate::{ShardHead, Transaction, slots_of_command};
 
@@ -163,25 +165,33 @@ pub fn walk(
         Table::Data
     };
 
-    let mut sizes = Vec::new();
+    let view = WithErased(transaction.base_view());
+    let mut items = Vec::new();
     let mut total_bytes = 0;
     let mut next_key = None;
-    transaction.scan_with_erased(table, &from.next_key, &mut |key, value| {
-        let key = Bytes::copy_from_slice(key);
-        if sizes.len() == STEP_ENTRIES || total_bytes >= STEP_BYTES {
-            next_key = Some(key);
-            return ControlFlow::Break(());
-        }
-        let bytes = key.len() + value.len();
-        total_bytes += bytes;
-        sizes.push((key, bytes));
-        ControlFlow::Continue(())
-    })?;
-
-    let mut items = Vec::with_capacity(sizes.len());
-    for (key, bytes) in sizes {
-        items.push(Item::new(table, key, bytes)?);
-    }
+    try_scan(
+        |visit| {
+            transaction.scan_over(
+                &view,
+                Direction::Ascending,
+                table,
+                &from.next_key,
+                None,
+                visit,
+            )
+        },
+        |key, value| {
+            let key = Bytes::copy_from_slice(key);
+            if items.len() == STEP_ENTRIES || total_bytes >= STEP_BYTES {
+                next_key = Some(key);
+                return Ok(ControlFlow::Break(()));
+            }
+            let bytes = key.len() + value.len();
+            total_bytes += bytes;
+            items.push(Item::new(table, key, bytes)?);
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
 
     let next = match next_key {
         Some(next_key) => Some(StatePosition { next_key, ..*from }),

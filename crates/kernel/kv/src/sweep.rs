@@ -7,13 +7,13 @@
 //! ends when its time is up.
 
 use std::cell::OnceCell;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{SweepExpired, SweepOutcome, Table};
 
 use crate::state::encoding::decode_expiry_key;
+use crate::state::view::stop_if;
 use crate::timers::import_marks;
 use crate::{Transaction, sessions};
 
@@ -125,11 +125,7 @@ fn expired_index_keys(transaction: &Transaction<'_>, count: usize) -> Result<Vec
             index_keys.push(Bytes::copy_from_slice(index_key));
         }
 
-        if index_keys.len() < count && skipped_count < SKIPPED_LEFTOVERS_MAX {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+        stop_if(index_keys.len() >= count || skipped_count >= SKIPPED_LEFTOVERS_MAX)
     })?;
     Ok(index_keys)
 }
@@ -139,17 +135,13 @@ pub(crate) fn first_keys(
     transaction: &Transaction<'_>,
     table: Table,
     start: &[u8],
-    end: Option<&[u8]>,
+    end: &[u8],
     count: usize,
 ) -> Result<Vec<Bytes>, Failure> {
     let mut keys = Vec::new();
-    transaction.scan_table(table, start, end, &mut |key, _| {
+    transaction.scan_table(table, start, Some(end), &mut |key, _| {
         keys.push(Bytes::copy_from_slice(key));
-        if keys.len() < count {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+        stop_if(keys.len() >= count)
     })?;
     Ok(keys)
 }

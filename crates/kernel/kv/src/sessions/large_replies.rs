@@ -169,7 +169,7 @@ pub(super) fn sweep(
     let start = layout::idle_list_key(0, &[]);
     let end = layout::idle_list_key(first_busy_minute, &[]);
     let candidates = budget.candidates();
-    let index_keys = first_keys(transaction, Table::Sessions, &start, Some(&end), candidates)?;
+    let index_keys = first_keys(transaction, Table::Sessions, &start, &end, candidates)?;
 
     for index_key in index_keys {
         if !budget.allows(transaction) {

@@ -265,7 +265,7 @@ pub(crate) fn sweep(
     let start = layout::idle_key(0, &[]);
     let end = layout::idle_key(first_busy_minute, &[]);
     let candidates = budget.candidates();
-    let index_keys = first_keys(transaction, Table::Sessions, &start, Some(&end), candidates)?;
+    let index_keys = first_keys(transaction, Table::Sessions, &start, &end, candidates)?;
 
     for index_key in index_keys {
         if !budget.allows(transaction) {

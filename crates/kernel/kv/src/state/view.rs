@@ -1,5 +1,7 @@
 //! The interface through which the engine reads a shard's state.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
@@ -43,6 +45,33 @@ pub trait View {
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         self.scan(table, start, end, visit)
+    }
+}
+
+/// Runs a scan with a visitor that can fail. A failure ends the scan.
+#[inline]
+pub(crate) fn try_scan(
+    scan: impl FnOnce(Visit<'_>) -> Result<(), ViewError>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure>,
+) -> Result<(), Failure> {
+    let mut outcome = Ok(());
+    scan(&mut |key, stored| match visit(key, stored) {
+        Ok(flow) => flow,
+        Err(failure) => {
+            outcome = Err(failure);
+            ControlFlow::Break(())
+        }
+    })?;
+    outcome
+}
+
+/// Returns the answer of a visitor that ends its scan if the condition holds.
+#[inline]
+pub(crate) fn stop_if(condition: bool) -> ControlFlow<()> {
+    if condition {
+        ControlFlow::Break(())
+    } else {
+        ControlFlow::Continue(())
     }
 }
 

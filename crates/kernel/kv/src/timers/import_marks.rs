@@ -52,7 +52,7 @@ pub(crate) fn sweep(
     let end = mark_expiries_from(transaction.now_ms().saturating_add(1));
     let count = budget.candidates();
 
-    for index_key in first_keys(transaction, Table::Objects, &start, Some(&end), count)? {
+    for index_key in first_keys(transaction, Table::Objects, &start, &end, count)? {
         if !budget.allows(transaction) {
             return Ok(true);
         }

@@ -8,6 +8,7 @@ use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::key_of_user;
 
 use crate::state::per_table::is_empty_range;
+use crate::state::view::stop_if;
 use crate::tables::database_keys::{entries_prefix, past, push_string};
 use crate::tables::{next_object_prefix, owner_of, tag_keys};
 use crate::{KeyRange, ShardHead, Transaction, View, ViewError, Visit};
@@ -161,10 +162,7 @@ impl<'v> UserView<'v> {
         let mut batch = Vec::new();
         let mut collect = |index_key: &[u8], _: &[u8]| {
             batch.push(Bytes::copy_from_slice(index_key));
-            if batch.len() == INDEX_BATCH {
-                return ControlFlow::Break(());
-            }
-            ControlFlow::Continue(())
+            stop_if(batch.len() == INDEX_BATCH)
         };
         self.view.scan_in(
             direction,
@@ -260,10 +258,7 @@ fn has_entry(
         let mut is_found = false;
         view.scan_segments(Direction::Ascending, table, &everything, &mut |key, _| {
             is_found = counts(key) && owner_of(table, key, false).as_deref() == Some(user);
-            if is_found {
-                return ControlFlow::Break(());
-            }
-            ControlFlow::Continue(())
+            stop_if(is_found)
         })?;
         if is_found {
             return Ok(true);

@@ -8,12 +8,12 @@ use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::Direction;
 
 use super::Transaction;
+use crate::View;
 use crate::state::bounds::{check_key, check_value};
 use crate::state::encoding::{decode_header, decode_value, encode_value};
 use crate::state::isolated::{Reach, Within};
 use crate::state::value::Value;
-use crate::state::view::WithErased;
-use crate::{View, Visit};
+use crate::state::view::try_scan;
 
 impl<'v> Transaction<'v> {
     /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if
@@ -114,24 +114,17 @@ impl<'v> Transaction<'v> {
             _ => None,
         };
 
-        let mut outcome = Ok(());
-        let mut visit_stored = |key: &[u8], stored: &[u8]| {
-            let is_leftover = stored.is_empty()
-                || slots_to_check.is_some_and(|slots| !slots.range().has_key(key));
-            if is_leftover {
-                return visit(key, None);
-            }
-            match self.decode_if_live(stored) {
-                Ok(value) => visit(key, value),
-                Err(failure) => {
-                    outcome = Err(failure);
-                    ControlFlow::Break(())
+        try_scan(
+            |visit| self.scan_over(view, direction, Table::Data, start, end, visit),
+            |key, stored| {
+                let is_leftover = stored.is_empty()
+                    || slots_to_check.is_some_and(|slots| !slots.range().has_key(key));
+                if is_leftover {
+                    return Ok(visit(key, None));
                 }
-            }
-        };
-        self.writes
-            .scan_over(view, direction, Table::Data, start, end, &mut visit_stored)?;
-        outcome
+                Ok(visit(key, self.decode_if_live(stored)?))
+            },
+        )
     }
 
     /// Decodes a stored value. If it has expired, decodes only its header, and returns `None`.
@@ -152,19 +145,6 @@ impl<'v> Transaction<'v> {
         } else {
             self.head.clock_ms.saturating_add(ttl_ms)
         }
-    }
-
-    /// Visits a table's pairs from `start` on, like [`View::scan_with_erased`].
-    pub(crate) fn scan_with_erased(
-        &self,
-        table: Table,
-        start: &[u8],
-        visit: Visit<'_>,
-    ) -> Result<(), Failure> {
-        let view = WithErased(self.view);
-        Ok(self
-            .writes
-            .scan_over(&view, Direction::Ascending, table, start, None, visit)?)
     }
 
     /// Returns the key's value even if it has expired.
