@@ -87,10 +87,7 @@ pub trait Stageable: Sized {
         value: Option<Bytes>,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        match value {
-            Some(value) => transaction.write(Table::Objects, key, value),
-            None => transaction.remove(Table::Objects, key),
-        }
+        transaction.write_within_limit(Table::Objects, key, value)
     }
 }
 

@@ -121,7 +121,7 @@ fn remove_stale_expiry(
     let value = transaction.stored(key)?;
     let is_in_use = value.is_some_and(|value| value.expires_at_ms == expires_at_ms);
     if !is_in_use {
-        transaction.remove_expiry(&index_key.slice_ref(key), expires_at_ms);
+        transaction.move_expiry(&index_key.slice_ref(key), expires_at_ms, 0);
     }
     Ok(())
 }

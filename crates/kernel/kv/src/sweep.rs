@@ -99,7 +99,7 @@ fn sweep_values(transaction: &mut Transaction<'_>, budget: &mut Budget) -> Resul
                 transaction.sweep_value(key, &stored)
             }
             // The value was erased, so there is only the index entry to remove.
-            _ => transaction.remove_expiry(&key, expires_at_ms),
+            _ => transaction.move_expiry(&key, expires_at_ms, 0),
         }
         budget.spend();
     }

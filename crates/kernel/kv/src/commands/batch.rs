@@ -76,7 +76,7 @@ impl Description for BatchRequest {
             write_bytes += check_operation(operation.operation.as_ref(), limits)
                 .map_err(|failure| at_operation("operations", index, failure))?;
         }
-        check_write_set(write_bytes, limits)
+        check_write_set(write_bytes, limits.write_set_bytes)
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {

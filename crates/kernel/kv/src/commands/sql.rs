@@ -114,7 +114,7 @@ impl Description for SqlImport {
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         named_database(self.database.as_ref())?;
-        check_write_set(self.pages.len(), limits)
+        check_write_set(self.pages.len(), limits.write_set_bytes)
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {

@@ -127,7 +127,7 @@ fn check_operations(
         write_bytes += check_operation(operation, limits)
             .map_err(|failure| at_operation(list, index, failure))?;
     }
-    check_write_set(write_bytes, limits)
+    check_write_set(write_bytes, limits.write_set_bytes)
 }
 
 /// Checks an operation, and returns the minimum number of bytes that it writes.

@@ -163,7 +163,7 @@ pub fn admit(transaction: &mut Transaction<'_>, command: &Command) -> Result<Adm
     // This comes after the look-up, so that a repeated request gets its reply however old it is.
     check_sent_at(transaction, id)?;
 
-    transaction.set_admitted(Admitted {
+    transaction.admitted = Some(Admitted {
         sequence: id.sequence,
         found,
         root_update,
@@ -397,7 +397,7 @@ fn take_admitted(
     id: &RequestId,
     command: &Command,
 ) -> Result<Option<Admitted>, Failure> {
-    if let Some(admitted) = transaction.take_admitted() {
+    if let Some(admitted) = transaction.admitted.take() {
         // The session's name is the client id, which the caller's hash may follow.
         let session = admitted.found.session(transaction.open_sessions());
         if admitted.sequence == id.sequence && session.name.starts_with(&id.client_id) {
@@ -406,7 +406,7 @@ fn take_admitted(
     }
 
     match admit(transaction, command)? {
-        Admission::New => Ok(transaction.take_admitted()),
+        Admission::New => Ok(transaction.admitted.take()),
         Admission::Repeat(_) => Ok(None),
     }
 }

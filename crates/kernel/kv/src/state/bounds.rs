@@ -20,13 +20,9 @@ pub(crate) fn check_value(value: &[u8], limits: &Limits) -> Result<(), Failure> 
     )
 }
 
-pub(crate) fn check_write_set(bytes: usize, limits: &Limits) -> Result<(), Failure> {
-    Failure::check_size(
-        Reason::WriteSetTooLarge,
-        "write set",
-        bytes,
-        limits.write_set_bytes,
-    )
+#[inline]
+pub(crate) fn check_write_set(bytes: usize, limit_bytes: usize) -> Result<(), Failure> {
+    Failure::check_size(Reason::WriteSetTooLarge, "write set", bytes, limit_bytes)
 }
 
 /// Checks that the elements of a request's field are together no larger than a write set. Fails

@@ -10,9 +10,11 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::merge::{Direction, scan_merged};
 
+use crate::state::bounds::check_write_set;
 use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::tables::tag_keys::is_tag_entry;
 use crate::{View, ViewError, Visit, effect};
@@ -44,12 +46,6 @@ pub(crate) struct Write {
     supersedes: Option<usize>,
     /// Whether the list has a later write to this key.
     is_superseded: bool,
-}
-
-/// A write was refused, since it would have exceeded the limit.
-pub(crate) struct TooLarge {
-    /// The size that the set would have had.
-    pub(crate) bytes: usize,
 }
 
 impl Write {
@@ -96,14 +92,14 @@ impl WriteSet {
     }
 
     /// Adds a write, unless it would make the set larger than `limit_bytes`. In that case, changes
-    /// nothing.
+    /// nothing, and fails with `WRITE_SET_TOO_LARGE`.
     pub(crate) fn write(
         &mut self,
         table: Table,
         key: Bytes,
         value: Option<Bytes>,
         limit_bytes: usize,
-    ) -> Result<(), TooLarge> {
+    ) -> Result<(), Failure> {
         let previous = self.find(table, &key);
         if let Some(position) = previous
             && position >= self.protected.get()
@@ -127,12 +123,10 @@ impl WriteSet {
         position: usize,
         value: Option<Bytes>,
         limit_bytes: usize,
-    ) -> Result<(), TooLarge> {
+    ) -> Result<(), Failure> {
         let write = &mut self.writes[position];
         let bytes = self.bytes - value_bytes(&write.value) + value_bytes(&value);
-        if bytes > limit_bytes {
-            return Err(TooLarge { bytes });
-        }
+        check_write_set(bytes, limit_bytes)?;
 
         write.value = value;
         self.bytes = bytes;
@@ -140,11 +134,9 @@ impl WriteSet {
     }
 
     #[inline]
-    fn append(&mut self, write: Write, limit_bytes: usize) -> Result<(), TooLarge> {
+    fn append(&mut self, write: Write, limit_bytes: usize) -> Result<(), Failure> {
         let bytes = self.bytes + write.bytes();
-        if bytes > limit_bytes {
-            return Err(TooLarge { bytes });
-        }
+        check_write_set(bytes, limit_bytes)?;
 
         if let Some(position) = write.supersedes {
             self.writes[position].is_superseded = true;

@@ -201,10 +201,8 @@ pub fn replace(
 
     // Unlike the writes above, this one checks the size of the write set, and the user's lock.
     let usage_key = usage_key(user);
-    match desired.get(&usage_key) {
-        Some(usage) => transaction.write(Table::Objects, usage_key, usage.clone()),
-        None => transaction.remove(Table::Objects, usage_key),
-    }
+    let usage = desired.get(&usage_key).cloned();
+    transaction.write_within_limit(Table::Objects, usage_key, usage)
 }
 
 fn read_entries(prefix: &[u8], transaction: &Transaction<'_>) -> Result<Entries, Failure> {

@@ -94,7 +94,7 @@ impl<'v> Transaction<'v> {
 
     /// Moves a key's entry in the expiry index after its value was written. The time 0 stands for
     /// no entry. Does not check the write-set limit, so that it cannot fail after that write.
-    fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
+    pub(crate) fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
         // Another shard keeps its own index.
         if from_ms == to_ms || self.is_remote(Table::Data, key) {
             return;
@@ -108,10 +108,5 @@ impl<'v> Transaction<'v> {
             self.write_unlimited(Table::Expiry, expiry_key(to_ms, key), Some(Bytes::new()));
             self.head.expiring_values += 1;
         }
-    }
-
-    /// Removes a key's entry from the expiry index, and leaves its value alone.
-    pub(crate) fn remove_expiry(&mut self, key: &Bytes, expires_at_ms: u64) {
-        self.move_expiry(key, expires_at_ms, 0);
     }
 }

@@ -18,7 +18,7 @@ use crate::sessions::{Admitted, OpenSessions, Remembered};
 use crate::state::encoding::decode_value;
 use crate::state::isolated::IsolatedView;
 use crate::state::scheduling::{Scheduling, Unscheduled};
-use crate::state::write_set::{TooLarge, WriteSet};
+use crate::state::write_set::WriteSet;
 use crate::tables::timer_keys::due_time;
 use crate::timers::Fullness;
 use crate::transactions::RemoteData;
@@ -69,7 +69,7 @@ pub struct Transaction<'v> {
     scheduling: &'v dyn Scheduling,
     /// The request that [`crate::sessions::admit`] found to be new, for
     /// [`crate::sessions::remember`].
-    admitted: Option<Admitted>,
+    pub(crate) admitted: Option<Admitted>,
     /// Those of the command's batch, if that writes the sessions at its end.
     open_sessions: Option<&'v OpenSessions>,
     /// What [`crate::sessions::remember`] has left for them.
@@ -537,15 +537,8 @@ impl<'v> Transaction<'v> {
         self.remembered = Some(remembered);
     }
 
-    pub(crate) fn set_admitted(&mut self, admitted: Admitted) {
-        self.admitted = Some(admitted);
-    }
-
-    pub(crate) fn take_admitted(&mut self) -> Option<Admitted> {
-        self.admitted.take()
-    }
-
-    fn write_within_limit(
+    /// Stores bytes like [`Self::write`], or removes the key if there are none.
+    pub(crate) fn write_within_limit(
         &mut self,
         table: Table,
         key: Bytes,
@@ -567,11 +560,8 @@ impl<'v> Transaction<'v> {
         };
         let is_stored = value.is_some();
 
-        let limit_bytes = self.limits.write_set_bytes;
-        let written = self.writes.write(table, key, value, limit_bytes);
-        written.map_err(|TooLarge { bytes }| {
-            Failure::too_large(Reason::WriteSetTooLarge, "write set", bytes, limit_bytes)
-        })?;
+        self.writes
+            .write(table, key, value, self.limits.write_set_bytes)?;
 
         if let Some(index_key) = index_key {
             self.write_unlimited(Table::Objects, index_key, is_stored.then(Bytes::new));
