@@ -40,20 +40,26 @@ pub trait IsolatedView: View {
     fn is_discarded(&self) -> bool;
 
     /// Whether the run belongs to a transaction across shards.
-    fn is_across_shards(&self) -> bool;
+    fn is_across_shards(&self) -> bool {
+        self.remote_data().is_some()
+    }
 
     /// Returns what that transaction has read in other shards.
     fn remote_data(&self) -> Option<&RemoteData>;
 
     /// Returns the time that users' code must see instead of the shard's, in Unix milliseconds.
-    fn fixed_time_ms(&self) -> Option<u64>;
+    fn fixed_time_ms(&self) -> Option<u64> {
+        self.remote_data()?.fixed_time_ms
+    }
 
     /// Notes that users' code has read the time. That discards the run if its shards' clocks are
     /// too far apart.
     fn note_time_read(&self);
 
     /// Returns the limit that the transaction has exceeded, if any.
-    fn refusal(&self) -> Option<&Failure>;
+    fn refusal(&self) -> Option<&Failure> {
+        self.remote_data()?.refusal.as_ref()
+    }
 
     /// Whether these slots belong to this shard.
     fn has_slots(&self, slots: SlotRange) -> bool;

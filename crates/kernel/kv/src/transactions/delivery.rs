@@ -184,24 +184,12 @@ impl IsolatedView for DeliveryView<'_> {
         self.is_discarded.get() || self.batch_view.is_discarded()
     }
 
-    fn is_across_shards(&self) -> bool {
-        true
-    }
-
     fn remote_data(&self) -> Option<&RemoteData> {
         Some(self.remote)
     }
 
-    fn fixed_time_ms(&self) -> Option<u64> {
-        None
-    }
-
     /// The batch has compared the clocks before its first delivery.
     fn note_time_read(&self) {}
-
-    fn refusal(&self) -> Option<&Failure> {
-        None
-    }
 
     fn has_slots(&self, slots: SlotRange) -> bool {
         self.batch_view.has_slots(slots)

@@ -131,11 +131,9 @@ impl Needs {
         self.ranges.is_empty() && self.users.iter().all(|user| is_expected(user))
     }
 
-    fn count(&mut self, bytes: usize) {
+    /// Counts something that was missed, and returns whether there is room to record it.
+    fn count(&mut self, bytes: usize) -> bool {
         self.bytes += bytes + OVERHEAD_BYTES;
-    }
-
-    fn is_within_limit(&self) -> bool {
         self.bytes <= BYTES_MAX
     }
 
@@ -144,8 +142,8 @@ impl Needs {
             return;
         }
 
-        self.count(user.len());
-        if self.is_within_limit() {
+        let has_room = self.count(user.len());
+        if has_room {
             self.users.insert(Bytes::copy_from_slice(user));
         }
     }
@@ -178,8 +176,8 @@ impl Needs {
             return;
         }
 
-        self.count(key.len());
-        if self.is_within_limit() {
+        let has_room = self.count(key.len());
+        if has_room {
             self.keys.insert(missed);
         }
     }
@@ -192,8 +190,8 @@ impl Needs {
         let end_bytes = read.end.as_ref().map_or(0, Bytes::len);
         let allowance = read.allowance.as_ref();
         let horizon_bytes = allowance.map_or(0, |allowance| allowance.horizon.len());
-        self.count(read.key.len() + end_bytes + horizon_bytes + read.user.len());
-        if self.is_within_limit() {
+        let has_room = self.count(read.key.len() + end_bytes + horizon_bytes + read.user.len());
+        if has_room {
             self.ranges.push(read);
         }
     }
@@ -211,7 +209,7 @@ impl Needs {
             range_count: 0,
         };
         for user in &self.users {
-            round.add_user(user);
+            round.lock_for_user(user).users.push(user.clone());
         }
         for missed in &self.keys {
             round.add_key(missed);
@@ -236,10 +234,6 @@ struct Round<'m> {
 }
 
 impl Round<'_> {
-    fn add_user(&mut self, user: &Bytes) {
-        self.lock_for_user(user).users.push(user.clone());
-    }
-
     fn add_key(&mut self, missed: &MissedKey) {
         let user = lock_name(missed.table, &missed.key).unwrap_or_default();
         let read = RemoteRead {

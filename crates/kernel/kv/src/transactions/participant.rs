@@ -76,13 +76,29 @@ pub fn fetch(query: &Fetch, transaction: &Transaction<'_>) -> Result<Locked, Fai
     Ok(answer)
 }
 
+/// Does the reads in order, until the answer is full.
 fn read(
     reads: &[RemoteRead],
     bytes_max: u64,
     transaction: &Transaction<'_>,
 ) -> Result<Locked, Failure> {
-    let mut reader = Reader::new(transaction, bytes_max as usize);
-    reader.read_all(reads)?;
+    let mut reader = Reader {
+        transaction,
+        answer: Locked::default(),
+        bytes_left: bytes_max as usize,
+        visited_bytes: 0,
+    };
+    for read in reads {
+        if reader.is_full() {
+            break;
+        }
+        // A read with an end is a range; one without is a single key.
+        if read.end.is_some() {
+            reader.read_range(read)?;
+        } else {
+            reader.read_key(read)?;
+        }
+    }
 
     Ok(Locked {
         revision: transaction.head().revision,
@@ -126,16 +142,7 @@ struct Reader<'t, 'v> {
     visited_bytes: usize,
 }
 
-impl<'t, 'v> Reader<'t, 'v> {
-    fn new(transaction: &'t Transaction<'v>, bytes_max: usize) -> Self {
-        Reader {
-            transaction,
-            answer: Locked::default(),
-            bytes_left: bytes_max,
-            visited_bytes: 0,
-        }
-    }
-
+impl Reader<'_, '_> {
     fn is_full(&self) -> bool {
         self.bytes_left == 0 || self.visited_bytes >= VISITED_BYTES_MAX
     }
@@ -143,22 +150,6 @@ impl<'t, 'v> Reader<'t, 'v> {
     fn add_entry(&mut self, table: Table, key: Bytes, value: Bytes) {
         self.bytes_left = self.bytes_left.saturating_sub(key.len() + value.len());
         self.answer.entries.push(effect::put(table, key, value));
-    }
-
-    /// Does the reads in order, until the answer is full.
-    fn read_all(&mut self, reads: &[RemoteRead]) -> Result<(), Failure> {
-        for read in reads {
-            if self.is_full() {
-                break;
-            }
-            // A read with an end is a range; one without is a single key.
-            if read.end.is_some() {
-                self.read_range(read)?;
-            } else {
-                self.read_key(read)?;
-            }
-        }
-        Ok(())
     }
 
     fn read_key(&mut self, read: &RemoteRead) -> Result<(), Failure> {

@@ -8,7 +8,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Age, Effect, StoredLock, Table};
 use cirrus_proto::merge::Direction;
 use cirrus_proto::routing::routing_key;
@@ -379,25 +378,13 @@ impl IsolatedView for Isolation<'_> {
         self.is_discarded.get()
     }
 
-    fn is_across_shards(&self) -> bool {
-        self.remote.is_some()
-    }
-
     fn remote_data(&self) -> Option<&RemoteData> {
         self.remote
-    }
-
-    fn fixed_time_ms(&self) -> Option<u64> {
-        self.remote?.fixed_time_ms
     }
 
     fn note_time_read(&self) {
         self.has_read_time.set(true);
         self.check_clock_gap();
-    }
-
-    fn refusal(&self) -> Option<&Failure> {
-        self.remote?.refusal.as_ref()
     }
 
     fn has_slots(&self, slots: SlotRange) -> bool {
