@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;
 
-use super::database_keys::{END_BYTES, KIND_BYTES, push_string, unescape_borrowed};
+use super::database_keys::{END_BYTES, KIND_BYTES, push_string, unescape_borrowed, with_string};
 
 const PAGES: u8 = 7;
 /// The first byte of the records of sets that may be unused.
@@ -31,11 +31,7 @@ pub fn is_collection_entry(table: Table, key: &[u8]) -> bool {
 
 /// Returns the prefixes of a user's pages and records, in ascending order.
 pub(super) fn user_prefixes(user: &[u8]) -> [Vec<u8>; 2] {
-    [PAGES, RECORDS].map(|kind| {
-        let mut prefix = vec![kind];
-        push_string(&mut prefix, user);
-        prefix
-    })
+    [PAGES, RECORDS].map(|kind| with_string(vec![kind], user))
 }
 
 /// The name of one collection's pages.

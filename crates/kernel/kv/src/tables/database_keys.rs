@@ -120,8 +120,7 @@ pub(super) fn user_prefixes_near(user: &[u8], from: &[u8]) -> impl Iterator<Item
         dbfiles.map(|dbfile| {
             let mut prefix = vec![kind];
             prefix.extend(dbfile.to_be_bytes());
-            push_string(&mut prefix, user);
-            prefix
+            with_string(prefix, user)
         })
     })
 }
@@ -204,9 +203,15 @@ fn key(kind: u8, id: &DatabaseId) -> Vec<u8> {
 }
 
 /// Appends a string to a key, with the mark at its end.
-pub(crate) fn push_string(key: &mut Vec<u8>, text: &[u8]) {
+pub(super) fn push_string(key: &mut Vec<u8>, text: &[u8]) {
     escape(key, text);
     key.extend([0, END]);
+}
+
+/// Returns a prefix followed by a string, with the mark at its end.
+pub(crate) fn with_string(mut prefix: Vec<u8>, text: &[u8]) -> Vec<u8> {
+    push_string(&mut prefix, text);
+    prefix
 }
 
 /// Appends a string without the mark at its end. Each byte 0 is followed by [`ESCAPED`].

@@ -13,7 +13,7 @@ use cirrus_proto::internal::v1::Table;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
-use super::database_keys::{self, entries_prefix, past, push_string, unescape_borrowed};
+use super::database_keys::{self, entries_prefix, past, unescape_borrowed, with_string};
 use crate::KeyRange;
 
 /// The first byte of the entries for keys.
@@ -28,9 +28,7 @@ pub fn is_tag_entry(table: Table, key: &[u8]) -> bool {
 
 /// Returns the common prefix of the entries for a user's keys.
 pub fn user_prefix(user: &[u8]) -> Vec<u8> {
-    let mut prefix = vec![KEYS];
-    push_string(&mut prefix, user);
-    prefix
+    with_string(vec![KEYS], user)
 }
 
 /// Returns a key's entry; `None` if the key begins with its hash tag, or has none.
@@ -54,9 +52,7 @@ pub fn indexed_key(index_key: &[u8]) -> Option<&[u8]> {
 
 /// Returns the common prefix of the entries for a user's databases.
 pub(crate) fn databases_prefix(user: &[u8]) -> Vec<u8> {
-    let mut prefix = vec![DATABASES];
-    push_string(&mut prefix, user);
-    prefix
+    with_string(vec![DATABASES], user)
 }
 
 /// Returns the range of the databases' entries that are indexed. One seek finds those in dbfile 0.

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::v1::TimerId;
 
-use super::database_keys::{KIND_BYTES, push_string, unescape};
+use super::database_keys::{KIND_BYTES, push_string, unescape, with_string};
 
 /// The first byte of all keys but those of the indexes.
 pub const RECORDS: u8 = 5;
@@ -51,9 +51,7 @@ pub fn is_timer_entry(table: Table, key: &[u8]) -> bool {
 
 /// Returns the common prefix of a user's records.
 pub fn user_prefix(user: &[u8]) -> Vec<u8> {
-    let mut key = vec![RECORDS];
-    push_string(&mut key, user);
-    key
+    with_string(vec![RECORDS], user)
 }
 
 /// Returns the key of the sums of a user's timers and messages.

@@ -131,29 +131,28 @@ impl EntryKind {
     }
 }
 
-#[derive(Default)]
-struct Step {
+struct Step<'s> {
+    view: UserView<'s>,
+    user: &'s [u8],
     entries: Vec<Entry>,
     bytes: usize,
     has_more: bool,
 }
 
-impl Step {
+impl Step<'_> {
+    /// Like [`Self::collect`], for the keys of `TABLE_OBJECTS` with a prefix.
+    fn collect_objects(&mut self, prefix: &[u8]) -> Result<(), ViewError> {
+        self.collect(Table::Objects, prefix, Some(&past(prefix)))
+    }
+
     /// Adds the user's entries in a range of keys, as far as there is room.
-    fn collect(
-        &mut self,
-        view: &UserView<'_>,
-        user: &[u8],
-        table: Table,
-        start: &[u8],
-        end: Option<&[u8]>,
-    ) -> Result<(), ViewError> {
+    fn collect(&mut self, table: Table, start: &[u8], end: Option<&[u8]>) -> Result<(), ViewError> {
         if self.has_more {
             return Ok(());
         }
 
-        view.scan(table, start, end, &mut |key, stored| {
-            let Some(kind) = EntryKind::of(user, table, key) else {
+        self.view.scan(table, start, end, &mut |key, stored| {
+            let Some(kind) = EntryKind::of(self.user, table, key) else {
                 return ControlFlow::Continue(());
             };
             if self.entries.len() == STEP_ENTRIES || self.bytes >= STEP_BYTES {
@@ -182,53 +181,29 @@ pub fn delete_step(
     transaction: &mut Transaction<'_>,
 ) -> Result<DeleteUserResponse, Failure> {
     tag_index::require(transaction.base_view(), transaction.head())?;
-    let view = UserView::new(transaction.base_view(), transaction.head(), user);
+    let mut step = Step {
+        view: UserView::new(transaction.base_view(), transaction.head(), user),
+        user,
+        entries: Vec::new(),
+        bytes: 0,
+        has_more: false,
+    };
 
     let timers_start = timer_keys::user_prefix(user);
     let timers_end = timer_keys::messages_prefix(user);
-    let own_queue_start = timer_keys::source_key(&TimerId {
+    let own_queue = timer_keys::source_key(&TimerId {
         user: user.clone(),
         receiver: user.clone(),
         ..TimerId::default()
     });
-    let own_queue_end = past(&own_queue_start);
-    let marks_start = timer_keys::import_mark_key(user, &[]);
-    let marks_end = past(&marks_start);
-    let databases_start = entries_prefix(None, &[]);
-    let databases_end = past(&databases_start);
 
     // Timers and the user's messages to itself go first, since their handlers could write new data.
     // Marks go last, since a backfill would call a user again who still has data, but no mark.
-    let mut step = Step::default();
-    step.collect(
-        &view,
-        user,
-        Table::Objects,
-        &timers_start,
-        Some(&timers_end[..]),
-    )?;
-    step.collect(
-        &view,
-        user,
-        Table::Objects,
-        &own_queue_start,
-        Some(&own_queue_end[..]),
-    )?;
-    step.collect(&view, user, Table::Data, &[], None)?;
-    step.collect(
-        &view,
-        user,
-        Table::Objects,
-        &databases_start,
-        Some(&databases_end[..]),
-    )?;
-    step.collect(
-        &view,
-        user,
-        Table::Objects,
-        &marks_start,
-        Some(&marks_end[..]),
-    )?;
+    step.collect(Table::Objects, &timers_start, Some(&timers_end))?;
+    step.collect_objects(&own_queue)?;
+    step.collect(Table::Data, &[], None)?;
+    step.collect_objects(&entries_prefix(None, &[]))?;
+    step.collect_objects(&timer_keys::import_mark_key(user, &[]))?;
 
     // The step has a bound of its own, and no setting must make a user undeletable.
     transaction.raise_limits(usize::MAX);

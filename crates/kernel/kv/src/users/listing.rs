@@ -14,7 +14,7 @@ use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_proto::v1::{ListUsersResponse, SlotRange};
 
 use super::tag_index;
-use crate::tables::database_keys::{entries_prefix, past, push_string, unescape};
+use crate::tables::database_keys::{entries_prefix, past, unescape, with_string};
 use crate::tables::{self, tag_keys, timer_keys};
 use crate::{ShardHead, View};
 
@@ -193,8 +193,7 @@ impl Search<'_> {
 
     /// Adds the users whose names follow this prefix in `TABLE_OBJECTS`.
     fn add_owners(&mut self, prefix: &[u8]) -> Result<(), Failure> {
-        let mut start = prefix.to_vec();
-        push_string(&mut start, self.first_name);
+        let mut start = with_string(prefix.to_vec(), self.first_name);
         while let Some(key) = self.seek(Table::Objects, prefix, &start)? {
             let (name, after_name) = unescape(&key[prefix.len()..]).ok_or_else(malformed_key)?;
             if self.page.ends_before(&name) {

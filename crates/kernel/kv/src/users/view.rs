@@ -9,7 +9,7 @@ use cirrus_proto::routing::key_of_user;
 
 use crate::state::per_table::is_empty_range;
 use crate::state::view::stop_if;
-use crate::tables::database_keys::{entries_prefix, past, push_string};
+use crate::tables::database_keys::{entries_prefix, past, with_string};
 use crate::tables::{next_object_prefix, owner_of, tag_keys};
 use crate::{KeyRange, ShardHead, Transaction, View, ViewError, Visit};
 
@@ -301,8 +301,7 @@ fn ends_before_pages(end: Option<&[u8]>) -> bool {
 
 /// Divides the entries of databases for a user, in ascending order.
 fn database_segments_of(user: &[u8]) -> Vec<Segment> {
-    let mut prefix = entries_prefix(Some(0), &[]);
-    push_string(&mut prefix, user);
+    let prefix = with_string(entries_prefix(Some(0), &[]), user);
 
     let first_dbfile = Segment {
         range: KeyRange::between(&prefix, Some(&past(&prefix))),
