@@ -132,10 +132,7 @@ impl OpenSessions {
     /// Adds a command's request to its session, when the command joins the batch. No other command
     /// may have joined since its transaction began. Returns the `session_number` for its record.
     pub fn add(&mut self, command: &Command, remembered: Remembered) -> u32 {
-        let position = match remembered.found {
-            Found::Open(position) => position,
-            Found::Loaded(session) => self.open(*session, credentials_of(command)),
-        };
+        let position = self.open(remembered.found, credentials_of(command));
 
         let open = &mut self.sessions[position];
         let bytes_before = open.session.stored_bytes_max();
@@ -151,10 +148,7 @@ impl OpenSessions {
 
     /// Lists a session in its root, which the batch then writes like any other session.
     fn add_relative(&mut self, root_update: RootUpdate) {
-        let position = match root_update.root {
-            Found::Open(position) => position,
-            Found::Loaded(session) => self.open(*session, None),
-        };
+        let position = self.open(root_update.root, None);
 
         let root = &mut self.sessions[position].session;
         let bytes_before = root.stored_bytes_max();
@@ -197,7 +191,14 @@ impl OpenSessions {
         (has_client_id && has_caller).then_some(*position)
     }
 
-    fn open(&mut self, session: Session, caller: Option<&Caller>) -> usize {
+    /// Returns a session's position, and opens it first if it was loaded.
+    #[inline]
+    fn open(&mut self, found: Found, caller: Option<&Caller>) -> usize {
+        let session = match found {
+            Found::Open(position) => return position,
+            Found::Loaded(session) => *session,
+        };
+
         let position = self.sessions.len();
         let replaced = self.by_name.insert(session.name.clone(), position);
         debug_assert!(replaced.is_none(), "a session is opened once");

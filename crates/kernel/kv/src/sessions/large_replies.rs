@@ -22,7 +22,7 @@ use cirrus_proto::internal::v1::{Effect, Table};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::{layout, put, put_index_entry, remove};
+use super::{layout, put, remove};
 use crate::state::encoding::decode_message;
 use crate::sweep::{Budget, first_keys};
 use crate::{Transaction, effect};
@@ -114,7 +114,8 @@ pub(super) fn add(
                 layout::idle_list_key(previous_minute, user_hash),
             );
         }
-        put_index_entry(transaction, layout::idle_list_key(minute, user_hash));
+        let index_key = layout::idle_list_key(minute, user_hash);
+        transaction.write_unlimited(Table::Sessions, index_key, Some(Bytes::new()));
     }
 
     let mut replies = earlier.unwrap_or_default().replies;

@@ -468,16 +468,13 @@ fn from_before_credentials(
     id: &RequestId,
     name: Bytes,
 ) -> Result<Session, Failure> {
-    let Some(found) = find_by_name(transaction, &id.client_id)? else {
-        return Ok(Session::new(name));
-    };
-
-    let anonymous = found.session(transaction.open_sessions());
-    if anonymous.is_restored {
-        Ok(anonymous.copy_without_replies(name))
-    } else {
-        Ok(Session::new(name))
+    if let Some(found) = find_by_name(transaction, &id.client_id)? {
+        let anonymous = found.session(transaction.open_sessions());
+        if anonymous.is_restored {
+            return Ok(anonymous.copy_without_replies(name));
+        }
     }
+    Ok(Session::new(name))
 }
 
 /// Returns a command's caller, if that has credentials. All others name their sessions by the
@@ -572,11 +569,6 @@ fn decode_reply<M: Message + Default>(stored: Bytes) -> Result<M, Failure> {
 
 fn put(transaction: &mut Transaction<'_>, key: Bytes, message: &impl Message) {
     transaction.write_unlimited(Table::Sessions, key, Some(message.encode_to_vec().into()));
-}
-
-/// Stores an entry of an index, which has no value.
-fn put_index_entry(transaction: &mut Transaction<'_>, key: Bytes) {
-    transaction.write_unlimited(Table::Sessions, key, Some(Bytes::new()));
 }
 
 fn remove(transaction: &mut Transaction<'_>, key: Bytes) {
