@@ -33,7 +33,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use super::reads::{Reads, decode};
+use super::reads::{Reads, decode, write_message};
 use super::schedules::callable_declaration;
 
 /// Maximum number of backfills that are running or stopped.
@@ -328,7 +328,7 @@ pub(crate) fn advance(
     let prefix = failures_prefix(page.backfill_id);
     for failure in &page.failures {
         let key = format!("{prefix}{:016x}", record.backfill.failed);
-        transaction.write(Table::Catalog, key.into(), failure.encode_to_vec().into())?;
+        write_message(key, failure, transaction)?;
         record.backfill.failed += 1;
     }
 

@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
-use cirrus_proto::internal::v1::{self as pb, StoredBackups, Table, reply};
+use cirrus_proto::internal::v1::{self as pb, StoredBackups, reply};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use super::events;
-use super::reads::{Committed, Reads, decode};
+use super::reads::{Committed, Reads, decode, write_message};
 
 const BACKUPS_KEY: &[u8] = b"backups";
 /// The archive, and one URL for a single backup.
@@ -25,15 +24,6 @@ fn read(catalog: &dyn Reads) -> Result<StoredBackups, Failure> {
         "record of backups",
         catalog.get(BACKUPS_KEY)?.unwrap_or_default(),
     )
-}
-
-fn write(backups: &StoredBackups, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
-    transaction.write(
-        Table::Catalog,
-        Bytes::from_static(BACKUPS_KEY),
-        backups.encode_to_vec().into(),
-    )?;
-    Ok(())
 }
 
 /// Returns the record of backups. It is empty until the first backup begins.
@@ -84,7 +74,7 @@ pub(crate) fn change_backups(
         version: backups.version + 1,
         ..backups.clone()
     };
-    write(&changed, transaction)?;
+    write_message(BACKUPS_KEY, &changed, transaction)?;
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
@@ -113,7 +103,7 @@ pub(super) fn stop_after_recovery(
 
     let first_version_after_recovery = u64::from(recoveries as u16) << CHANGE_BITS;
     backups.version = first_version_after_recovery.max(backups.version + 1);
-    write(&backups, transaction)
+    write_message(BACKUPS_KEY, &backups, transaction)
 }
 
 #[cfg(test)]

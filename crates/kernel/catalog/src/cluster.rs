@@ -11,12 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::feature_level::ClusterLevel;
-use cirrus_proto::internal::v1::{self as pb, Table, reply};
+use cirrus_proto::internal::v1::{self as pb, reply};
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{Incarnation, Malformed, Node};
-use prost::Message as _;
 
-use super::reads::{Committed, Reads, decode};
+use super::reads::{Committed, Reads, decode, read_message, write_message};
 
 /// Retry delay for a node that wants to register before the cluster is created.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(200);
@@ -37,10 +36,7 @@ pub fn cluster(view: &dyn View) -> Result<Option<pb::StoredCluster>, Failure> {
 
 /// Like [`cluster`], but can also read within a transaction.
 pub(super) fn read_cluster(reads: &dyn Reads) -> Result<Option<pb::StoredCluster>, Failure> {
-    let Some(stored) = reads.get(CLUSTER_KEY)? else {
-        return Ok(None);
-    };
-    Ok(Some(decode("cluster entry", stored)?))
+    read_message(reads, CLUSTER_KEY, "cluster entry")
 }
 
 /// Returns the feature level that the catalog has stored.
@@ -53,11 +49,7 @@ pub(super) fn write_cluster(
     cluster: &pb::StoredCluster,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    transaction.write(
-        Table::Catalog,
-        Bytes::from_static(CLUSTER_KEY),
-        cluster.encode_to_vec().into(),
-    )
+    write_message(CLUSTER_KEY, cluster, transaction)
 }
 
 /// Returns a random id, never 0, for the history of a new or recovered cluster.
@@ -132,11 +124,7 @@ pub(crate) fn create_cluster(
             node: Some(node.clone()),
             replaced_incarnations: Vec::new(),
         };
-        transaction.write(
-            Table::Catalog,
-            node_key(node.node_id),
-            stored.encode_to_vec().into(),
-        )?;
+        write_message(node_key(node.node_id), &stored, transaction)?;
     }
     Ok(reply::Kind::Done(pb::Done {}))
 }
@@ -169,7 +157,7 @@ pub(crate) fn register_node(
         }
     }
 
-    transaction.write(Table::Catalog, key, stored.encode_to_vec().into())?;
+    write_message(key, &stored, transaction)?;
     Ok(reply::Kind::Done(pb::Done {}))
 }
 

@@ -5,14 +5,11 @@
 //! | `event/` + the event's number modulo [`EVENTS_MAX`], big-endian | `ClusterEvent` |
 //! | `last-event` | the last event's number, as a protobuf `UInt64Value` |
 
-use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::Table;
 use cirrus_proto::v1::ClusterEvent;
-use prost::Message as _;
 
-use super::reads::{Committed, Reads, decode};
+use super::reads::{Committed, Reads, decode, read_messages, write_message};
 
 const LAST_EVENT_KEY: &[u8] = b"last-event";
 const EVENT_PREFIX: &[u8] = b"event/";
@@ -24,10 +21,7 @@ const EVENT_CHARACTERS_MAX: usize = 500;
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn events(view: &dyn View) -> Result<Vec<ClusterEvent>, Failure> {
-    let mut events: Vec<ClusterEvent> = Vec::new();
-    for (_, stored) in Committed(view).entries(EVENT_PREFIX)? {
-        events.push(decode("event", stored)?);
-    }
+    let mut events: Vec<ClusterEvent> = read_messages(&Committed(view), EVENT_PREFIX, "event")?;
 
     // The keys form a ring, so their order is not that of the events.
     events.sort_by_key(|event| event.number);
@@ -51,13 +45,8 @@ pub(super) fn record(texts: &[String], transaction: &mut Transaction<'_>) -> Res
             text,
         };
         let key = [EVENT_PREFIX, &(number % EVENTS_MAX).to_be_bytes()].concat();
-        transaction.write(Table::Catalog, key.into(), event.encode_to_vec().into())?;
+        write_message(key, &event, transaction)?;
     }
 
-    transaction.write(
-        Table::Catalog,
-        Bytes::from_static(LAST_EVENT_KEY),
-        number.encode_to_vec().into(),
-    )?;
-    Ok(())
+    write_message(LAST_EVENT_KEY, &number, transaction)
 }

@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::internal::v1::{self as pb, StoredLayout, Table, reply};
 use cirrus_proto::{Failure, Reason, feature_level, settings};
 use prost::Message as _;
 
 use super::cluster::{new_history_id, node_key, read_cluster, write_cluster};
-use super::reads::{Committed, Reads, decode};
+use super::reads::{Committed, Reads, decode, write_message};
 use super::{backfills, backups, events};
 
 const LAYOUT_KEY: &[u8] = b"layout";
@@ -83,11 +82,7 @@ pub(crate) fn change_layout(
     }
 
     layout.version += 1;
-    transaction.write(
-        Table::Catalog,
-        Bytes::from_static(LAYOUT_KEY),
-        layout.encode_to_vec().into(),
-    )?;
+    write_message(LAYOUT_KEY, &layout, transaction)?;
     Ok(reply::Kind::Done(pb::Done {}))
 }
 

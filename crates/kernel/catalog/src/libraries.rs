@@ -27,9 +27,8 @@ use cirrus_proto::v1::{self, LibraryActivation};
 use cirrus_proto::{Failure, Reason};
 use sha2::{Digest as _, Sha256};
 
-use super::library_modules;
-use super::reads::{Reads, decode};
-use super::releases;
+use super::reads::{Reads, decode, read_message, read_messages};
+use super::{library_modules, releases};
 
 const LIBRARY_PREFIX: &[u8] = b"library/";
 pub(super) const VERSION_PREFIX: &[u8] = b"library-version/";
@@ -69,10 +68,8 @@ pub(crate) fn usable(reads: &dyn Reads, name: &str) -> Result<Active, Failure> {
 
 /// Like [`active`], but returns `None` if there is no such library.
 pub(crate) fn find(reads: &dyn Reads, name: &str) -> Result<Option<Active>, Failure> {
-    let Some(stored) = reads.get(&library_key(name))? else {
-        return Ok(None);
-    };
-    Ok(Some(Active::new(decode("library", stored)?)?))
+    let stored = read_message(reads, &library_key(name), "library")?;
+    stored.map(Active::new).transpose()
 }
 
 /// Returns all that a version requires, and then the version itself. Fails like [`version`].
@@ -271,11 +268,7 @@ pub fn versions(reads: &dyn Reads, name: &str) -> Result<v1::ListLibraryVersions
 /// Returns the headers of a library's stored versions, from the oldest to the newest.
 pub(super) fn headers(reads: &dyn Reads, name: &str) -> Result<Vec<v1::Library>, Failure> {
     let prefix = [VERSION_PREFIX, name.as_bytes(), b"/"].concat();
-    reads
-        .entries(&prefix)?
-        .into_iter()
-        .map(|(_, value)| decode("library version", value))
-        .collect()
+    read_messages(reads, &prefix, "library version")
 }
 
 /// Returns the failure for a missing library.

@@ -9,17 +9,15 @@ use cirrus_lua::{Extensions, Inspected, LibrarySource, inspect_in_project, inspe
 use cirrus_proto::internal::v1::{self as pb, Table, reply};
 use cirrus_proto::v1::{self, LibraryActivation};
 use cirrus_proto::{Failure, Reason};
-use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::libraries::{
     Active, MODULES_PREFIX, REMOVED_SOURCE, SOURCE_PREFIX, VERSION_PREFIX, Versioned, find,
     headers, in_load_order, library_key, library_not_found, usable, version, version_key,
 };
-use super::library_modules;
-use super::reads::{Reads, decode, read_number};
+use super::reads::{Reads, decode, read_number, write_message};
 use super::releases::single_files;
-use super::schedules;
+use super::{library_modules, schedules};
 
 /// Maximum number of versions of one library.
 const VERSIONS_MAX: usize = 256;
@@ -526,7 +524,7 @@ pub(super) fn write_entry(
         source: versioned.source,
         history: Some(history),
     };
-    transaction.write(Table::Catalog, key, stored.encode_to_vec().into())
+    write_message(key, &stored, transaction)
 }
 
 /// Stores a version's source and header under their own keys.
@@ -542,10 +540,10 @@ fn write_version(
         version_key(SOURCE_PREFIX, name, version),
         source.clone(),
     )?;
-    transaction.write(
-        Table::Catalog,
+    write_message(
         version_key(VERSION_PREFIX, name, version),
-        header.encode_to_vec().into(),
+        header,
+        transaction,
     )
 }
 

@@ -5,13 +5,12 @@
 use cirrus_kv::Transaction;
 use cirrus_lua::Inspected;
 use cirrus_lua::modules::ProjectFile;
-use cirrus_proto::internal::v1::{StoredModules, Table};
+use cirrus_proto::internal::v1::StoredModules;
 use cirrus_proto::v1::{Library, LuaModule, UploadLibraryRequest};
 use cirrus_proto::{Failure, Reason};
-use prost::Message as _;
 
 use super::libraries::{MODULES_PREFIX, version_key};
-use super::reads::{Reads, decode};
+use super::reads::{Reads, decode, write_message};
 
 /// Returns a version's modules, each after those that it requires.
 ///
@@ -45,10 +44,10 @@ pub(crate) fn write(
     let stored = StoredModules {
         modules: inspected.modules.clone(),
     };
-    transaction.write(
-        Table::Catalog,
+    write_message(
         version_key(MODULES_PREFIX, name, version),
-        stored.encode_to_vec().into(),
+        &stored,
+        transaction,
     )
 }
 

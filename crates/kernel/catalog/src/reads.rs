@@ -1,4 +1,5 @@
-//! Reads TABLE_CATALOG, from a replica's state or within a transaction that changes it.
+//! Reads TABLE_CATALOG, from a replica's state or within a transaction that changes it. Most
+//! entries are protobuf messages, which this module also encodes.
 
 use std::ops::ControlFlow;
 
@@ -64,6 +65,35 @@ pub fn decode<M: Message + Default>(name: &str, bytes: Bytes) -> Result<M, Failu
             "cannot decode the {name} in the cluster metadata: {error}"
         ))
     })
+}
+
+/// Reads and decodes an entry, if it exists. `name` describes it in the failure.
+pub(crate) fn read_message<M: Message + Default>(
+    reads: &dyn Reads,
+    key: &[u8],
+    name: &str,
+) -> Result<Option<M>, Failure> {
+    let stored = reads.get(key)?;
+    stored.map(|stored| decode(name, stored)).transpose()
+}
+
+/// Like [`read_message`], for all entries whose keys begin with a prefix, in the order of the keys.
+pub(crate) fn read_messages<M: Message + Default>(
+    reads: &dyn Reads,
+    prefix: &[u8],
+    name: &str,
+) -> Result<Vec<M>, Failure> {
+    let entries = reads.entries(prefix)?.into_iter();
+    entries.map(|(_, stored)| decode(name, stored)).collect()
+}
+
+/// Encodes and stores an entry. Fails with WRITE_SET_TOO_LARGE.
+pub(crate) fn write_message(
+    key: impl Into<Bytes>,
+    message: &impl Message,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    transaction.write(Table::Catalog, key.into(), message.encode_to_vec().into())
 }
 
 /// Reads a big-endian number, or 0 if the key does not exist. `name` describes it in the failure.

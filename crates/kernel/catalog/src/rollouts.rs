@@ -19,9 +19,8 @@ use cirrus_proto::v1::{
     SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State,
 };
 use cirrus_proto::{Failure, Reason, counted};
-use prost::Message as _;
 
-use super::reads::{Committed, Reads, decode};
+use super::reads::{Committed, Reads, decode, read_message, write_message};
 
 const ROLLOUT_PREFIX: &[u8] = b"sql-rollout/";
 const STABLE_PREFIX: &[u8] = b"sql-stable/";
@@ -45,10 +44,7 @@ pub(super) fn stored(reads: &dyn Reads, dbname: &str) -> Result<StoredRollout, F
 /// Returns the stable version of a dbname's schema, which requests use while a newer version is
 /// being rolled out. Returns `None` if no rollout is unfinished.
 pub fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
-    let Some(bytes) = reads.get(&key(STABLE_PREFIX, dbname))? else {
-        return Ok(None);
-    };
-    Ok(Some(decode("schema", bytes)?))
+    read_message(reads, &key(STABLE_PREFIX, dbname), "schema")
 }
 
 /// Returns the rollouts that are running, with their dbnames.
@@ -92,8 +88,7 @@ pub fn begin(
 
     // An unfinished rollout has already stored the version for requests, which stays.
     if unfinished_options.is_none() {
-        let stable = before.encode_to_vec();
-        transaction.write(Table::Catalog, key(STABLE_PREFIX, dbname), stable.into())?;
+        write_message(key(STABLE_PREFIX, dbname), before, transaction)?;
     }
 
     let inherited_options = unfinished_options.unwrap_or(DEFAULTS);
@@ -257,11 +252,7 @@ fn store(
         rollout: Some(rollout.clone()),
         ..progress
     };
-    transaction.write(
-        Table::Catalog,
-        key(ROLLOUT_PREFIX, dbname),
-        stored.encode_to_vec().into(),
-    )
+    write_message(key(ROLLOUT_PREFIX, dbname), &stored, transaction)
 }
 
 /// Checks the given options, and takes those that are not set from `before`.

@@ -19,11 +19,10 @@ use cirrus_proto::v1::{
     ProcedureDeclaration, Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, Trigger,
 };
 use cirrus_proto::{Failure, Reason};
-use prost::Message;
 use sha2::{Digest as _, Sha256};
 
 use super::libraries;
-use super::reads::{Committed, Reads, decode, read_number};
+use super::reads::{Committed, Reads, read_message, read_messages, read_number, write_message};
 use super::releases::owners;
 
 /// Maximum number of schedules in a cluster. A list of them fits in one message even if each has
@@ -48,10 +47,7 @@ pub(super) fn schedule_key(name: &str) -> Bytes {
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn find(reads: &dyn Reads, name: &str) -> Result<Option<Schedule>, Failure> {
-    let Some(stored) = reads.get(&schedule_key(name))? else {
-        return Ok(None);
-    };
-    Ok(Some(decode("schedule", stored)?))
+    read_message(reads, &schedule_key(name), "schedule")
 }
 
 /// Returns all schedules in a replica of the catalog, sorted by name.
@@ -67,11 +63,7 @@ pub fn schedules(view: &dyn View) -> Result<Vec<Schedule>, Failure> {
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn all(reads: &dyn Reads) -> Result<Vec<Schedule>, Failure> {
-    reads
-        .entries(PREFIX)?
-        .into_iter()
-        .map(|(_, stored)| decode("schedule", stored))
-        .collect()
+    read_messages(reads, PREFIX, "schedule")
 }
 
 /// Creates a schedule, unless an identical one exists.
@@ -123,7 +115,7 @@ pub(super) fn put(
         Some(old) if has_same_ticks(&old, &schedule) => {
             schedule.id = old.id;
             schedule.created_at_ms = old.created_at_ms;
-            transaction.write(Table::Catalog, key, schedule.encode_to_vec().into())
+            write_message(key, &schedule, transaction)
         }
         _ => {
             transaction.remove(Table::Catalog, key)?;
@@ -136,11 +128,7 @@ pub(super) fn put(
 fn insert(mut schedule: Schedule, transaction: &mut Transaction<'_>) -> Result<Schedule, Failure> {
     check_schedule_count(transaction)?;
     schedule.id = allocate_id(transaction)?;
-    transaction.write(
-        Table::Catalog,
-        schedule_key(&schedule.name),
-        schedule.encode_to_vec().into(),
-    )?;
+    write_message(schedule_key(&schedule.name), &schedule, transaction)?;
     Ok(schedule)
 }
 

@@ -19,7 +19,7 @@ use cirrus_proto::v1::{SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlS
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
-use super::reads::{Reads, decode};
+use super::reads::{Reads, decode, read_message, read_messages, write_message};
 use super::rollouts;
 
 /// Maximum number of dbnames with a schema.
@@ -53,10 +53,7 @@ pub fn current(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, 
 
 /// Like [`current`], but returns version 0 if all versions are withdrawn.
 pub fn record(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
-    let Some(stored) = reads.get(&schema_key(dbname))? else {
-        return Ok(None);
-    };
-    Ok(Some(decode("schema", stored)?))
+    read_message(reads, &schema_key(dbname), "schema")
 }
 
 /// Returns the current schema of a dbname, or version 0 if all its versions are withdrawn. Fails
@@ -121,10 +118,7 @@ pub fn check_count(reads: &dyn Reads) -> Result<(), Failure> {
 
 /// Returns the kept versions of a dbname's schema, except for the current one.
 pub fn other_versions(reads: &dyn Reads, dbname: &str) -> Result<Vec<StoredSchema>, Failure> {
-    let entries = reads.entries(&versions_prefix(dbname))?.into_iter();
-    entries
-        .map(|(_, stored)| decode("schema", stored))
-        .collect()
+    read_messages(reads, &versions_prefix(dbname), "schema")
 }
 
 /// Returns the number for the version after `current`.
@@ -144,8 +138,7 @@ pub fn write_versions(
     others: &BTreeMap<u64, StoredSchema>,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    let current = current.encode_to_vec();
-    transaction.write(Table::Catalog, schema_key(dbname), current.into())?;
+    write_message(schema_key(dbname), current, transaction)?;
 
     for version in others_before.keys() {
         if !others.contains_key(version) {
@@ -163,7 +156,7 @@ pub fn write_versions(
         let key = version_key(dbname, *version);
         let bytes_after = transaction.write_set_bytes() + key.len() + schema.encoded_len();
         if bytes_after <= transaction.limits().write_set_bytes {
-            transaction.write(Table::Catalog, key, schema.encode_to_vec().into())?;
+            write_message(key, schema, transaction)?;
         }
     }
     Ok(())
@@ -184,10 +177,8 @@ pub(crate) fn describe_replaced(reply: reply::Kind) -> Result<String, Failure> {
 
 /// Returns the range of dbfiles that `POST /sphivedb` offers.
 pub fn sphivedb_settings(reads: &dyn Reads) -> Result<StoredSphivedbSettings, Failure> {
-    match reads.get(SPHIVEDB_KEY)? {
-        Some(stored) => decode("settings of SPHiveDB's protocol", stored),
-        None => Ok(StoredSphivedbSettings::default()),
-    }
+    let stored = read_message(reads, SPHIVEDB_KEY, "settings of SPHiveDB's protocol")?;
+    Ok(stored.unwrap_or_default())
 }
 
 /// Whether the settings offer a dbfile.
@@ -205,10 +196,6 @@ pub fn put_sphivedb_settings(
         first_dbfile: request.first_dbfile,
         last_dbfile: request.last_dbfile,
     };
-    transaction.write(
-        Table::Catalog,
-        Bytes::from_static(SPHIVEDB_KEY),
-        stored.encode_to_vec().into(),
-    )?;
+    write_message(SPHIVEDB_KEY, &stored, transaction)?;
     Ok(reply::Kind::Done(cirrus_proto::internal::v1::Done {}))
 }

@@ -6,9 +6,8 @@ use cirrus_auth::{Policy, changes, sha256};
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::internal::v1::{self as pb, ReplaceRecord, SecurityRecord, Table, reply};
 use cirrus_proto::{Failure, Reason};
-use prost::Message as _;
 
-use super::reads::Reads;
+use super::reads::{Reads, write_message};
 use super::releases::owners;
 
 /// The type of a record.
@@ -56,8 +55,7 @@ pub(crate) fn write_access(
     }
     changes::check_result(&Policy::new(before)?, after)?;
 
-    let key = Bytes::from_static(SecurityRecord::Access.key());
-    transaction.write(Table::Catalog, key, after.encode_to_vec().into())
+    write_message(SecurityRecord::Access.key(), after, transaction)
 }
 
 /// Replaces one of the records for rights, secrets or encryption. Fails with CONDITION_FAILED if it

@@ -24,10 +24,9 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{RestoreState, UserRestoreJob, UserToRestore};
 use cirrus_proto::{Failure, Reason};
-use prost::Message as _;
 
 use crate::backups;
-use crate::reads::{Reads, decode};
+use crate::reads::{Reads, read_message, read_messages, write_message};
 
 const JOBS: &str = "user-restore/";
 const PLANS: &str = "user-restore-plan/";
@@ -52,10 +51,8 @@ fn plan_key(restore_id: u64) -> Bytes {
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn all(reads: &dyn Reads) -> Result<Vec<StoredUserRestore>, Failure> {
-    let mut jobs: Vec<StoredUserRestore> = Vec::new();
-    for (_, stored) in reads.entries(JOBS.as_bytes())? {
-        jobs.push(decode("restore of users", stored)?);
-    }
+    let mut jobs: Vec<StoredUserRestore> =
+        read_messages(reads, JOBS.as_bytes(), "restore of users")?;
     jobs.sort_by_key(|stored| stored.job.as_ref().map(|job| job.begun_at_ms));
     Ok(jobs)
 }
@@ -106,17 +103,12 @@ pub fn check_attempt(reads: &dyn Reads, restore_id: u64, attempt: u32) -> Result
 }
 
 fn find(reads: &dyn Reads, restore_id: u64) -> Result<Option<StoredUserRestore>, Failure> {
-    let stored = reads.get(&job_key(restore_id))?;
-    stored
-        .map(|stored| decode("restore of users", stored))
-        .transpose()
+    read_message(reads, &job_key(restore_id), "restore of users")
 }
 
 fn plan_of(reads: &dyn Reads, restore_id: u64) -> Result<UserRestorePlan, Failure> {
-    match reads.get(&plan_key(restore_id))? {
-        Some(stored) => decode("plan of a restore of users", stored),
-        None => Err(Failure::bug("a running restore of users has no plan")),
-    }
+    let plan = read_message(reads, &plan_key(restore_id), "plan of a restore of users")?;
+    plan.ok_or_else(|| Failure::bug("a running restore of users has no plan"))
 }
 
 /// Begins, continues or ends a job. The reply has the job as it is afterwards.
@@ -244,8 +236,7 @@ fn store_plan(
         }
     }
 
-    let encoded = Bytes::from(plan.encode_to_vec());
-    transaction.write(Table::Catalog, plan_key(restore_id), encoded)
+    write_message(plan_key(restore_id), plan, transaction)
 }
 
 fn record(
@@ -306,8 +297,7 @@ fn store(stored: &mut StoredUserRestore, transaction: &mut Transaction<'_>) -> R
     if !stored.is_running() {
         transaction.remove(Table::Catalog, plan_key(restore_id))?;
     }
-    let encoded = Bytes::from(stored.encode_to_vec());
-    transaction.write(Table::Catalog, job_key(restore_id), encoded)
+    write_message(job_key(restore_id), stored, transaction)
 }
 
 /// Removes erased users from all jobs. A later attempt then leaves their names' next holders alone.
@@ -359,6 +349,5 @@ fn remove_from_plan(
     }
     job.user_count -= removed.len() as u64;
     job.finished_count = job.finished_count.min(job.user_count);
-    let encoded = Bytes::from(plan.encode_to_vec());
-    transaction.write(Table::Catalog, plan_key(restore_id), encoded)
+    write_message(plan_key(restore_id), &plan, transaction)
 }

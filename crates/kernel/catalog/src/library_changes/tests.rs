@@ -3,6 +3,7 @@ use cirrus_kv::MemoryShard;
 use cirrus_proto::internal::v1::change_release::Change;
 use cirrus_proto::internal::v1::{ChangeRelease, RollBackRelease};
 use cirrus_proto::limits::Limits;
+use prost::Message as _;
 
 use super::super::libraries::{active, libraries, required, version_for, versions};
 use super::super::reads::Committed;

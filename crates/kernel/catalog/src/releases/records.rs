@@ -7,11 +7,10 @@ use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::{StoredProject, StoredRelease, Table};
 use cirrus_proto::v1::{ListReleasesResponse, ReleasePlan};
 use cirrus_proto::{Failure, Reason};
-use prost::Message as _;
 
 use super::{canaries, carry_over, owners, shadows};
 use crate::libraries;
-use crate::reads::{Reads, decode, read_number};
+use crate::reads::{Reads, decode, read_message, read_messages, read_number, write_message};
 
 const PROJECTS_MAX: usize = 1024;
 /// How many of a project's latest releases can be listed and rolled back.
@@ -75,8 +74,7 @@ pub(super) fn find_release(
     project: &str,
     number: u64,
 ) -> Result<Option<StoredRelease>, Failure> {
-    let stored = reads.get(&release_key(project, number))?;
-    stored.map(|stored| decode("release", stored)).transpose()
+    read_message(reads, &release_key(project, number), "release")
 }
 
 /// Returns what a release has changed.
@@ -95,10 +93,7 @@ pub(super) fn current_plan(reads: &dyn Reads, name: &str) -> Result<ReleasePlan,
 
 /// Returns the kept releases of a project, the oldest first.
 pub(super) fn releases(reads: &dyn Reads, project: &str) -> Result<Vec<StoredRelease>, Failure> {
-    let entries = reads.entries(&releases_prefix(project))?.into_iter();
-    entries
-        .map(|(_, stored)| decode("release", stored))
-        .collect()
+    read_messages(reads, &releases_prefix(project), "release")
 }
 
 /// Returns the names of all projects, sorted.
@@ -164,11 +159,7 @@ pub(super) fn write_project(
     record: &StoredProject,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    transaction.write(
-        Table::Catalog,
-        project_key(name),
-        record.encode_to_vec().into(),
-    )
+    write_message(project_key(name), record, transaction)
 }
 
 /// Stores a new release in place of the oldest, and makes it its project's current one.
@@ -218,11 +209,7 @@ pub(super) fn write_release(
     stored: &StoredRelease,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    transaction.write(
-        Table::Catalog,
-        release_key(project, number),
-        stored.encode_to_vec().into(),
-    )
+    write_message(release_key(project, number), stored, transaction)
 }
 
 /// Fails if no further project may be deployed. Those of uploaded files do not count.

@@ -18,10 +18,9 @@ use cirrus_proto::v1::{
     StopShadowRequest,
 };
 use cirrus_proto::{Failure, Reason};
-use prost::Message as _;
 
 use crate::libraries;
-use crate::reads::{Reads, decode};
+use crate::reads::{Reads, decode, read_message, write_message};
 use crate::security::access;
 
 /// Maximum number of stored shadows, including those that have ended.
@@ -50,8 +49,7 @@ pub fn all(reads: &dyn Reads) -> Result<BTreeMap<String, Shadow>, Failure> {
 
 /// Returns a project's latest shadow. Fails with INTERNAL if it is unreadable.
 pub fn find(reads: &dyn Reads, project: &str) -> Result<Option<Shadow>, Failure> {
-    let stored = reads.get(&shadow_key(project))?;
-    stored.map(|stored| decode("shadow", stored)).transpose()
+    read_message(reads, &shadow_key(project), "shadow")
 }
 
 /// Checks that a release has all functions whose differences a shadow would accept. `applied` is
@@ -132,16 +130,8 @@ pub(super) fn start(
         candidate_functions: Vec::from_iter(candidate_functions),
     };
 
-    transaction.write(
-        Table::Catalog,
-        shadow_key(project),
-        shadow.encode_to_vec().into(),
-    )?;
-    transaction.write(
-        Table::Catalog,
-        candidate_key(project),
-        candidate.encode_to_vec().into(),
-    )?;
+    write_message(shadow_key(project), &shadow, transaction)?;
+    write_message(candidate_key(project), &candidate, transaction)?;
     Ok(id)
 }
 
@@ -228,10 +218,6 @@ pub(super) fn end(project: &str, transaction: &mut Transaction<'_>) -> Result<()
     };
     shadow.running = false;
     shadow.ends_at_ms = shadow.ends_at_ms.min(transaction.now_ms());
-    transaction.write(
-        Table::Catalog,
-        shadow_key(project),
-        shadow.encode_to_vec().into(),
-    )?;
+    write_message(shadow_key(project), &shadow, transaction)?;
     transaction.remove(Table::Catalog, candidate_key(project))
 }
