@@ -19,7 +19,7 @@
 
 use bytes::Bytes;
 use cirrus_lua::modules::ProjectFile;
-use cirrus_lua::{Extensions, Inspected, LibrarySource, Requirement, inspect_stored};
+use cirrus_lua::{Extensions, Inspected, LibrarySource, inspect_stored};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
@@ -304,18 +304,12 @@ impl Versioned {
     /// Converts the version to the type that a Luau runtime takes.
     pub(crate) fn into_source(self, reads: &dyn Reads) -> Result<LibrarySource, Failure> {
         let modules = library_modules::read(reads, &self.header)?;
-        let requires = self.header.requires.into_iter();
+
         Ok(LibrarySource {
             name: self.header.name,
             version: self.header.version,
             source: self.source,
-            requires: requires
-                .map(|pin| Requirement {
-                    written: pin.written,
-                    name: pin.name,
-                    version: pin.version,
-                })
-                .collect(),
+            requires: self.header.requires,
             modules,
         })
     }

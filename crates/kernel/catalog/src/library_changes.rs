@@ -205,15 +205,7 @@ fn header_of(
     } else {
         inspected.procedures()
     };
-    let requires = inspected
-        .requires
-        .into_iter()
-        .map(|requirement| v1::LibraryRequirement {
-            written: requirement.written,
-            name: requirement.name,
-            version: requirement.version,
-        })
-        .collect();
+
     v1::Library {
         name: request.name.clone(),
         version,
@@ -222,7 +214,7 @@ fn header_of(
         uploaded_at_ms: now_ms,
         source_bytes: request.source.len() as u64,
         uploaded_by: request.uploaded_by.clone(),
-        requires,
+        requires: inspected.requires,
         modules: inspected
             .modules
             .into_iter()

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{LuaModule, ProcedureDeclaration};
+use cirrus_proto::v1::{LibraryRequirement, LuaModule, ProcedureDeclaration};
 use cirrus_proto::{Failure, Reason};
 use mlua::{Function, Table, Value};
 
 use crate::api::extension::Extension;
 use crate::declarations::{check_ordinary_comments, declarations, first_declaration_line};
 use crate::errors::{LuaErrorKind, ScriptError, classify, library_invalid};
-use crate::library::{LibrarySource, Requirement, check_library_name, compile, is_export_name};
+use crate::library::{LibrarySource, check_library_name, compile, is_export_name};
 use crate::modules::{FindFile, Required, file_not_found};
 use crate::platform::Platform;
 use crate::vm::machine::{Require, VirtualMachine};
@@ -41,7 +41,7 @@ pub struct Inspected {
     /// The names of the exported functions, sorted.
     pub functions: Vec<String>,
     /// The required libraries, in the order in which the source requires them.
-    pub requires: Vec<Requirement>,
+    pub requires: Vec<LibraryRequirement>,
     /// The modules that it reaches, each after those that it requires.
     pub modules: Vec<LuaModule>,
     /// The functions that these modules export, each as "path.function".
@@ -242,7 +242,7 @@ impl Loader<'_> {
                 version,
             } => {
                 let version = self.add_library(&name, version)?;
-                self.found.requires.push(Requirement {
+                self.found.requires.push(LibraryRequirement {
                     written,
                     name,
                     version,

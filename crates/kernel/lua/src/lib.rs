@@ -84,7 +84,7 @@ pub use eval::eval_library;
 pub use handlers::{Handlers, check_trigger, fit_arguments};
 pub use inspect::{Inspected, ModuleFields, Resolve, inspect, inspect_in_project, inspect_stored};
 pub use invocation::{Arguments, CallOutcome, CallResult, Invocation};
-pub use library::{LibrarySource, Requirement, check_library_name};
+pub use library::{LibrarySource, check_library_name};
 pub use parameters::check_arguments;
 pub use result_type::ResultType;
 pub use runtime::Runtime;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::name::{NAME_CHARACTERS_MAX, is_name};
-use cirrus_proto::v1::LuaModule;
+use cirrus_proto::v1::{LibraryRequirement, LuaModule};
 
 use crate::compiling::{self, Levels, Safepoints};
 use crate::errors::{library_invalid, syntax_error};
@@ -19,21 +19,9 @@ pub struct LibrarySource {
     /// The source text in Luau or Lua 5.1, encoded in UTF-8.
     pub source: Bytes,
     /// The libraries that it and its modules require, as pinned by the upload.
-    pub requires: Vec<Requirement>,
+    pub requires: Vec<LibraryRequirement>,
     /// The modules that it reaches, each after those that it requires.
     pub modules: Vec<LuaModule>,
-}
-
-/// A library that a source requires, pinned to one version.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Requirement {
-    /// The argument of `require` in the source: "library" or "library@version". Any path that leads
-    /// to the library is given as "./library".
-    pub written: String,
-    /// The name of the required library.
-    pub name: String,
-    /// The pinned version.
-    pub version: u64,
 }
 
 /// Parses "library" or "library@version".

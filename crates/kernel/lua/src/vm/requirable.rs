@@ -1,8 +1,9 @@
 //! The libraries and modules that a call or an upload has already loaded, for `require`.
 
+use cirrus_proto::v1::LibraryRequirement;
 use mlua::{Lua, Table};
 
-use crate::library::{LibrarySource, Requirement};
+use crate::library::LibrarySource;
 use crate::modules::from_top;
 
 /// The tables with the functions of loaded libraries. Each version is loaded only once, even if
@@ -50,7 +51,11 @@ impl Requirable {
     }
 
     /// Adds pinned libraries, which must have been loaded.
-    pub fn add_pins(&self, pins: &[Requirement], loaded: &LoadedLibraries) -> mlua::Result<()> {
+    pub fn add_pins(
+        &self,
+        pins: &[LibraryRequirement],
+        loaded: &LoadedLibraries,
+    ) -> mlua::Result<()> {
         for pin in pins {
             if let Some(exports) = loaded.get(&pin.name, pin.version) {
                 self.0.raw_set(pin.written.as_str(), exports)?;

@@ -2,9 +2,10 @@
 //! before it. Also tests which calls do without that run.
 
 use bytes::Bytes;
-use cirrus_lua::{Arguments, LibrarySource, Requirement};
+use cirrus_lua::{Arguments, LibrarySource};
 use cirrus_proto::Reason;
 use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::LibraryRequirement;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -313,7 +314,7 @@ fn required_libraries_are_shared_unless_a_call_can_change_them() {
               function write() return tools.write() end
               function again() return require('tools').write() end",
         ),
-        requires: vec![Requirement {
+        requires: vec![LibraryRequirement {
             written: "tools".to_owned(),
             name: "tools".to_owned(),
             version: 1,

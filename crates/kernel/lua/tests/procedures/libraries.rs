@@ -1,9 +1,10 @@
 //! Tests which sources an upload accepts.
 
 use bytes::Bytes;
-use cirrus_lua::{LibrarySource, Requirement, inspect};
+use cirrus_lua::{LibrarySource, inspect};
 use cirrus_lua_tyrant::EXTENSION;
 use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::LibraryRequirement;
 use cirrus_proto::{Failure, Reason};
 
 use crate::shard::Shard;
@@ -424,7 +425,7 @@ fn a_library_that_cannot_be_required_refuses_the_upload() {
 fn a_call_runs_what_its_library_pinned() {
     let text = catalog(LIBRARIES, "text", Some(1)).unwrap().remove(0);
     let newer = catalog(LIBRARIES, "text", Some(2)).unwrap().remove(0);
-    let pin = |written: &str, version| Requirement {
+    let pin = |written: &str, version| LibraryRequirement {
         written: written.to_owned(),
         name: "text".to_owned(),
         version,
@@ -449,7 +450,7 @@ fn a_call_runs_what_its_library_pinned() {
             function bare() middle.twice = nil return 'ok' end",
         ),
         requires: vec![
-            Requirement {
+            LibraryRequirement {
                 written: "middle".to_owned(),
                 name: "middle".to_owned(),
                 version: 1,
