@@ -11,6 +11,7 @@
 //! or caught errors can still outlast its limit, by up to 16 slow instructions for each level.
 
 use super::chunk::{Chunk, Function, Unreadable};
+use super::instruction;
 
 /// How often code checks its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,19 +50,13 @@ impl Safepoints {
 /// its last.
 mod op {
     pub(super) const LOADB: u8 = 3;
-    pub(super) const GETGLOBAL: u8 = 7;
-    pub(super) const SETGLOBAL: u8 = 8;
-    pub(super) const GETIMPORT: u8 = 12;
     pub(super) const GETTABLE: u8 = 13;
     pub(super) const SETTABLE: u8 = 14;
-    pub(super) const GETTABLEKS: u8 = 15;
     pub(super) const SETTABLEKS: u8 = 16;
-    pub(super) const NAMECALL: u8 = 20;
     pub(super) const CALL: u8 = 21;
     pub(super) const RETURN: u8 = 22;
     pub(super) const JUMP: u8 = 23;
     pub(super) const JUMPBACK: u8 = 24;
-    pub(super) const JUMPIFEQ: u8 = 27;
     pub(super) const JUMPIFLE: u8 = 28;
     pub(super) const JUMPIFLT: u8 = 29;
     pub(super) const JUMPIFNOTLE: u8 = 31;
@@ -70,30 +65,21 @@ mod op {
     pub(super) const POWK: u8 = 44;
     pub(super) const CONCAT: u8 = 49;
     pub(super) const MINUS: u8 = 51;
-    pub(super) const NEWTABLE: u8 = 53;
     pub(super) const SETLIST: u8 = 55;
     pub(super) const FORNPREP: u8 = 56;
     pub(super) const FORNLOOP: u8 = 57;
     pub(super) const FORGLOOP: u8 = 58;
-    pub(super) const FORGPREP_INEXT: u8 = 59;
     pub(super) const FASTCALL3: u8 = 60;
-    pub(super) const FORGPREP_NEXT: u8 = 61;
     pub(super) const GETVARARGS: u8 = 63;
-    pub(super) const LOADKX: u8 = 66;
     pub(super) const JUMPX: u8 = 67;
     pub(super) const FASTCALL: u8 = 68;
     pub(super) const CAPTURE: u8 = 70;
     pub(super) const SUBRK: u8 = 71;
     pub(super) const DIVRK: u8 = 72;
     pub(super) const FASTCALL1: u8 = 73;
-    pub(super) const FASTCALL2: u8 = 74;
     pub(super) const FASTCALL2K: u8 = 75;
-    pub(super) const FORGPREP: u8 = 76;
-    pub(super) const JUMPXEQKNIL: u8 = 77;
-    pub(super) const JUMPXEQKS: u8 = 80;
     pub(super) const IDIV: u8 = 81;
     pub(super) const IDIVK: u8 = 82;
-    pub(super) const LAST_KNOWN: u8 = IDIVK;
 }
 
 /// A word of code becomes at most four: a safepoint, a trampoline of two, and itself. Longer jumps
@@ -118,6 +104,8 @@ struct Instruction {
     opcode: u8,
     /// The index of its first word in the original code.
     position: usize,
+    /// The position of the next instruction. Some opcodes have an operand in a second word.
+    end: usize,
     jump: Jump,
     needs_safepoint: bool,
 }
@@ -125,60 +113,33 @@ struct Instruction {
 impl Instruction {
     /// Decodes the instruction at `position`. Fails if it is unknown, or jumps out of the code.
     fn decode(code: &[u32], position: usize) -> Result<Instruction, Unreadable> {
-        // The lowest byte is the opcode. A jump's offset is in the highest 8, 16 or 24 bits.
-        let word = code[position];
-        let opcode = word as u8;
-        let skip_offset = (word >> 24) as i32;
-        let short_offset = word as i32 >> 16;
-        let long_offset = word as i32 >> 8;
+        let decoded = instruction::Instruction::read(code, position)?;
+        // The lowest byte is the opcode.
+        let opcode = code[position] as u8;
 
         // Offsets count from the next word.
         let target = |offset: i32| match (position + 1).checked_add_signed(offset as isize) {
             Some(target) if target < code.len() => Ok(target),
             _ => Err(Unreadable),
         };
-        let jump = match opcode {
-            op::LOADB => Jump::Skip(target(skip_offset)?),
+        let jump = match (opcode, decoded.jump) {
             // The offset leads to the call that the built-in function replaces, which is skipped.
-            op::FASTCALL | op::FASTCALL1..=op::FASTCALL2K | op::FASTCALL3 => {
-                Jump::Skip(target(skip_offset + 1)?)
+            (op::FASTCALL | op::FASTCALL1..=op::FASTCALL2K | op::FASTCALL3, _) => {
+                Jump::Skip(target(i32::from(decoded.c) + 1)?)
             }
-            op::JUMP..=op::JUMPIFNOTLT
-            | op::FORNPREP..=op::FORGPREP_INEXT
-            | op::FORGPREP_NEXT
-            | op::FORGPREP..=op::JUMPXEQKS => Jump::Short(target(short_offset)?),
-            op::JUMPX => Jump::Long(target(long_offset)?),
-            _ if opcode > op::LAST_KNOWN => return Err(Unreadable),
-            _ => Jump::None,
+            (op::LOADB, Some(offset)) => Jump::Skip(target(offset)?),
+            (op::JUMPX, Some(offset)) => Jump::Long(target(offset)?),
+            (_, Some(offset)) => Jump::Short(target(offset)?),
+            (_, None) => Jump::None,
         };
 
         Ok(Instruction {
             opcode,
             position,
+            end: position + decoded.length,
             jump,
             needs_safepoint: false,
         })
-    }
-
-    /// Returns the position of the next instruction. Some opcodes have an operand in a second word.
-    fn end(&self) -> usize {
-        let words = match self.opcode {
-            op::GETGLOBAL
-            | op::SETGLOBAL
-            | op::GETIMPORT
-            | op::GETTABLEKS
-            | op::SETTABLEKS
-            | op::NAMECALL => 2,
-            op::JUMPIFEQ..=op::JUMPIFNOTLT | op::JUMPXEQKNIL..=op::JUMPXEQKS | op::FORGLOOP => 2,
-            op::NEWTABLE
-            | op::SETLIST
-            | op::LOADKX
-            | op::FASTCALL2
-            | op::FASTCALL2K
-            | op::FASTCALL3 => 2,
-            _ => 1,
-        };
-        self.position + words
     }
 
     /// Returns [`SLOW_WEIGHT`] if the instruction's time grows with its operands, and otherwise 1.
@@ -299,7 +260,7 @@ fn plan(code: &[u32], safepoints: Safepoints) -> Result<Vec<Instruction>, Unread
         if let Jump::Skip(target) = instruction.jump {
             skipped_until = skipped_until.max(target);
         }
-        position = instruction.end();
+        position = instruction.end;
         instructions.push(instruction);
     }
     Ok(instructions)
@@ -347,7 +308,7 @@ fn rewrite(function: &Function<'_>, instructions: &[Instruction]) -> Code {
             Jump::Long(target) => code.push_long_jump(new_positions[target]),
         }
 
-        let operand_words = &function.code[instruction.position + 1..instruction.end()];
+        let operand_words = &function.code[instruction.position + 1..instruction.end];
         code.words.extend_from_slice(operand_words);
 
         // The inserted words belong to the instruction's line, too.
