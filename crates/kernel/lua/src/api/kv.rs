@@ -44,13 +44,7 @@ const NO_EXPIRY: u64 = 0;
 const NO_LIMIT: usize = i32::MAX as usize;
 
 pub(crate) const OPERATIONS: &[Operation] = &[
-    Operation {
-        table: Some("kv"),
-        name: "get",
-        arguments: 1..=1,
-        returns: 1,
-        run: get,
-    },
+    Operation::global("get", 1..=1, get).in_table("kv"),
     Operation {
         table: Some("kv"),
         name: "put",
@@ -58,34 +52,10 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         returns: ONE_OR_TWO,
         run: put,
     },
-    Operation {
-        table: Some("kv"),
-        name: "cas",
-        arguments: 3..=4,
-        returns: 1,
-        run: compare_and_set,
-    },
-    Operation {
-        table: Some("kv"),
-        name: "append",
-        arguments: 2..=2,
-        returns: 1,
-        run: append,
-    },
-    Operation {
-        table: Some("kv"),
-        name: "version",
-        arguments: 1..=1,
-        returns: 1,
-        run: version,
-    },
-    Operation {
-        table: Some("kv"),
-        name: "ttl",
-        arguments: 1..=1,
-        returns: 1,
-        run: ttl,
-    },
+    Operation::global("cas", 3..=4, compare_and_set).in_table("kv"),
+    Operation::global("append", 2..=2, append).in_table("kv"),
+    Operation::global("version", 1..=1, version).in_table("kv"),
+    Operation::global("ttl", 1..=1, ttl).in_table("kv"),
     Operation {
         table: Some("kv"),
         name: "delete",
@@ -93,13 +63,7 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         returns: ONE_OR_TWO,
         run: delete,
     },
-    Operation {
-        table: Some("kv"),
-        name: "incr",
-        arguments: 1..=3,
-        returns: 1,
-        run: increment,
-    },
+    Operation::global("incr", 1..=3, increment).in_table("kv"),
     Operation {
         table: Some("kv"),
         name: "scan",
@@ -107,13 +71,7 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         returns: 2,
         run: scan,
     },
-    Operation {
-        table: Some("kv"),
-        name: "count",
-        arguments: 1..=2,
-        returns: 1,
-        run: count,
-    },
+    Operation::global("count", 1..=2, count).in_table("kv"),
     Operation {
         table: Some("kv"),
         name: "delete_range",
@@ -121,34 +79,10 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         returns: ONE_OR_TWO,
         run: delete_range,
     },
-    Operation {
-        table: Some("kv"),
-        name: "get_many",
-        arguments: 1..=1,
-        returns: 1,
-        run: get_many,
-    },
-    Operation {
-        table: Some("kv"),
-        name: "expire",
-        arguments: 2..=3,
-        returns: 1,
-        run: expire,
-    },
-    Operation {
-        table: Some("kv"),
-        name: "persist",
-        arguments: 1..=2,
-        returns: 1,
-        run: persist,
-    },
-    Operation {
-        table: None,
-        name: "now",
-        arguments: 0..=0,
-        returns: 1,
-        run: now,
-    },
+    Operation::global("get_many", 1..=1, get_many).in_table("kv"),
+    Operation::global("expire", 2..=3, expire).in_table("kv"),
+    Operation::global("persist", 1..=2, persist).in_table("kv"),
+    Operation::global("now", 0..=0, now),
 ];
 
 /// `kv.get(k)`: returns the value of a key, or nil.

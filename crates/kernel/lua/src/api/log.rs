@@ -18,41 +18,11 @@ const LINE_BYTES: usize = 1024;
 const ARGUMENTS_MAX: usize = 64;
 
 pub(super) const OPERATIONS: &[Operation] = &[
-    Operation {
-        table: Some("log"),
-        name: "debug",
-        arguments: 0..=ARGUMENTS_MAX,
-        returns: 1,
-        run: debug,
-    },
-    Operation {
-        table: Some("log"),
-        name: "info",
-        arguments: 0..=ARGUMENTS_MAX,
-        returns: 1,
-        run: info,
-    },
-    Operation {
-        table: Some("log"),
-        name: "warn",
-        arguments: 0..=ARGUMENTS_MAX,
-        returns: 1,
-        run: warn,
-    },
-    Operation {
-        table: Some("log"),
-        name: "error",
-        arguments: 0..=ARGUMENTS_MAX,
-        returns: 1,
-        run: error,
-    },
-    Operation {
-        table: None,
-        name: "print",
-        arguments: 0..=ARGUMENTS_MAX,
-        returns: 1,
-        run: info,
-    },
+    Operation::global("debug", 0..=ARGUMENTS_MAX, debug).in_table("log"),
+    Operation::global("info", 0..=ARGUMENTS_MAX, info).in_table("log"),
+    Operation::global("warn", 0..=ARGUMENTS_MAX, warn).in_table("log"),
+    Operation::global("error", 0..=ARGUMENTS_MAX, error).in_table("log"),
+    Operation::global("print", 0..=ARGUMENTS_MAX, info),
     // `prelude.luau` implements `log(…)` with this.
     Operation::internal("log", 0..=ARGUMENTS_MAX, 0, info),
 ];

@@ -32,20 +32,8 @@ use crate::vm::budget::CpuBudget;
 use crate::vm::value_stack;
 
 pub(crate) const OPERATIONS: &[Operation] = &[
-    Operation {
-        table: Some("sql"),
-        name: "exec",
-        arguments: 2..=MANY,
-        returns: 1,
-        run: execute,
-    },
-    Operation {
-        table: Some("sql"),
-        name: "query",
-        arguments: 2..=MANY,
-        returns: 1,
-        run: query,
-    },
+    Operation::global("exec", 2..=MANY, execute).in_table("sql"),
+    Operation::global("query", 2..=MANY, query).in_table("sql"),
 ];
 
 pub(super) const FUNCTIONS: &[PureFunction] = &[PureFunction {
