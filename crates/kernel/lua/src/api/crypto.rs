@@ -105,7 +105,7 @@ fn digest<D: Digest>(
 ) -> Result<Returned, Raised> {
     let bytes = expect_text(lua, "the argument", &arguments[0])?;
     let mut digest = D::new();
-    in_pieces(context.budget(), &bytes, |piece| digest.update(piece))?;
+    in_pieces(&context.budget, &bytes, |piece| digest.update(piece))?;
     string_result(lua, &hex(&digest.finalize()))
 }
 
@@ -117,21 +117,21 @@ fn hmac_sha256(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retu
     // pieces, to check the CPU time in between.
     let key = if key.len() > SHA256_BLOCK_BYTES {
         let mut digest = Sha256::new();
-        in_pieces(context.budget(), &key, |piece| digest.update(piece))?;
+        in_pieces(&context.budget, &key, |piece| digest.update(piece))?;
         Bytes::copy_from_slice(&digest.finalize())
     } else {
         key
     };
 
     let mut mac = Hmac::<Sha256>::new_from_slice(&key).expect("HMAC takes keys of any length");
-    in_pieces(context.budget(), &bytes, |piece| mac.update(piece))?;
+    in_pieces(&context.budget, &bytes, |piece| mac.update(piece))?;
     string_result(lua, &hex(&mac.finalize().into_bytes()))
 }
 
 fn crc32(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let bytes = expect_text(lua, "the argument", &arguments[0])?;
     let mut hasher = crc32fast::Hasher::new();
-    in_pieces(context.budget(), &bytes, |piece| hasher.update(piece))?;
+    in_pieces(&context.budget, &bytes, |piece| hasher.update(piece))?;
     Ok(Returned::Value(Value::Integer(i64::from(
         hasher.finalize(),
     ))))
@@ -157,7 +157,7 @@ fn hex_encode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retur
     let bytes = expect_text(lua, "the argument", &arguments[0])?;
     context.check_memory(bytes.len().saturating_mul(2))?;
     let mut text = Vec::with_capacity(bytes.len() * 2);
-    in_pieces(context.budget(), &bytes, |piece| {
+    in_pieces(&context.budget, &bytes, |piece| {
         text.extend_from_slice(&hex(piece))
     })?;
     string_result(lua, &text)
@@ -174,7 +174,7 @@ fn hex_decode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retur
 
     let mut bytes = Vec::with_capacity(text.len() / 2);
     let mut decoded = Ok(());
-    in_pieces(context.budget(), &text, |piece| {
+    in_pieces(&context.budget, &text, |piece| {
         if decoded.is_ok() {
             decoded = append_decoded_hex(piece, &mut bytes);
         }
@@ -203,7 +203,7 @@ fn append_decoded_hex(piece: &[u8], bytes: &mut Vec<u8>) -> Result<(), Raised> {
 
 /// `uuid()`: returns a random UUID, as text.
 fn uuid(context: &Context, lua: &Lua, _: &[Value]) -> Result<Returned, Raised> {
-    let uuid = Builder::from_random_bytes(context.inputs().next_uuid_bytes()).into_uuid();
+    let uuid = Builder::from_random_bytes(context.inputs.next_uuid_bytes()).into_uuid();
     let mut buffer = Uuid::encode_buffer();
     let text = uuid.hyphenated().encode_lower(&mut buffer);
     string_result(lua, text.as_bytes())

@@ -6,10 +6,12 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use mlua::{Function, Lua, MultiValue, Table, Value};
 
+use super::registry::pure_functions;
 use super::{Raised, check_argument_count, check_budget, define};
 use crate::errors::OUT_OF_MEMORY;
 use crate::vm::budget::CpuBudget;
@@ -18,17 +20,14 @@ use crate::vm::inputs::Inputs;
 /// The name of [`Context::array`] in the virtual machine's registry.
 const ARRAY: &str = "json.array";
 
-/// The resources of the running call: its CPU time, the limit on its memory outside the heap (equal
-/// to the heap's limit), and its random numbers and time.
-pub(crate) struct Bounds {
-    pub(crate) budget: Arc<CpuBudget>,
-    pub(crate) memory_bytes: AtomicUsize,
-    pub(crate) inputs: Inputs,
-}
-
 /// The data that all these functions share within one virtual machine.
 pub struct Context {
-    bounds: Arc<Bounds>,
+    /// The running call's CPU time.
+    pub(super) budget: Arc<CpuBudget>,
+    /// The limit on its memory outside the heap, in bytes. This equals the heap's limit.
+    pub(crate) memory_bytes: AtomicUsize,
+    /// Its random numbers and time.
+    pub(crate) inputs: Inputs,
     /// The metatable that marks a table as a JSON array.
     pub(crate) array: Table,
     /// That table's address.
@@ -36,23 +35,15 @@ pub struct Context {
 }
 
 impl Context {
-    pub(super) fn budget(&self) -> &CpuBudget {
-        &self.bounds.budget
-    }
-
-    pub(super) fn inputs(&self) -> &Inputs {
-        &self.bounds.inputs
-    }
-
     pub(crate) fn check_budget(&self) -> mlua::Result<()> {
-        check_budget(self.budget())
+        check_budget(&self.budget)
     }
 
     /// If `bytes` exceeds the call's memory limit, fails with the same error as an allocation in
     /// Luau.
     #[inline(always)]
     pub(super) fn check_memory(&self, bytes: usize) -> mlua::Result<()> {
-        if bytes > self.bounds.memory_bytes.load(Relaxed) {
+        if bytes > self.memory_bytes.load(Relaxed) {
             return Err(mlua::Error::MemoryError(OUT_OF_MEMORY.to_owned()));
         }
         Ok(())
@@ -135,19 +126,21 @@ pub(crate) fn install(
     lua: &Lua,
     globals: &Table,
     wrap: &Function,
-    bounds: &Arc<Bounds>,
-    functions: impl Iterator<Item = &'static PureFunction>,
+    budget: Arc<CpuBudget>,
+    inputs: Inputs,
 ) -> mlua::Result<Arc<Context>> {
     let array = lua.create_table()?;
     array.set_readonly(true);
     lua.set_named_registry_value(ARRAY, &array)?;
     let context = Arc::new(Context {
-        bounds: Arc::clone(bounds),
+        budget,
+        memory_bytes: AtomicUsize::new(0),
+        inputs,
         array_address: array.to_pointer().addr(),
         array,
     });
 
-    for function in functions {
+    for function in pure_functions() {
         let context = Arc::clone(&context);
         let run = lua.create_function(move |lua, arguments: MultiValue| {
             context.enter(function, lua, arguments)

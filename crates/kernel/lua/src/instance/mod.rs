@@ -98,11 +98,11 @@ impl Instance {
             libraries.push(defined);
         }
         libraries.push(called.define(machine, &earlier)?);
-        let is_repeatable = !machine.has_used_inputs();
+        let is_repeatable = !machine.context().inputs.is_used();
 
         // Scripts seed at the top because other servers run that only once. Here it runs for each
         // call, so that all calls with the same seed would draw the same numbers.
-        machine.forget_seed();
+        machine.context().inputs.forget_seed();
 
         Ok(Instance {
             libraries,
@@ -190,7 +190,7 @@ pub fn may_reuse(
 ) -> mlua::Result<bool> {
     let sandbox = source.environment;
     assert!(sandbox.is_readonly(), "no code can assign a global");
-    if machine.has_used_inputs() || allocated_bytes > SHARED_BYTES_MAX {
+    if machine.context().inputs.is_used() || allocated_bytes > SHARED_BYTES_MAX {
         return Ok(false);
     }
 

@@ -10,7 +10,8 @@
 //! `dofile` or `string.dump`. `require` only finds the libraries and modules that the upload found.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,8 +25,8 @@ use mlua::state::{GcIncParams, GcMode};
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
 use crate::api::extension::Extension;
-use crate::api::pure::{Bounds, Context};
-use crate::api::registry::{operations, pure_functions};
+use crate::api::pure::Context;
+use crate::api::registry::operations;
 use crate::api::{Access, INTERNAL, define, pure};
 use crate::errors::{OUT_OF_MEMORY, PRELUDE, ScriptError, library_invalid, returned_nothing};
 use crate::invocation::Arguments;
@@ -38,10 +39,9 @@ use crate::vm::budget::CpuBudget;
 use crate::vm::gate::{Gate, UNAVAILABLE};
 use crate::vm::heap::Heap;
 use crate::vm::inputs::Inputs;
-use crate::vm::interrupt;
-use crate::vm::raised;
 use crate::vm::requirable::{LoadedLibraries, Requirable};
 use crate::vm::value_stack::{self, Builder};
+use crate::vm::{interrupt, raised};
 
 /// Once the garbage collector is on, it starts a cycle whenever the heap has grown to this
 /// percentage of what the last cycle left. With Luau's default of 200, a call that uses half of its
@@ -96,7 +96,6 @@ pub struct VirtualMachine {
     names: Names,
     heap: Arc<Heap>,
     budget: Arc<CpuBudget>,
-    bounds: Arc<Bounds>,
     context: Arc<Context>,
 }
 
@@ -238,12 +237,8 @@ impl VirtualMachine {
         let requires_nothing = prelude.require_nothing(&lua)?;
 
         let budget = Arc::new(CpuBudget::new(killed));
-        let bounds = Arc::new(Bounds {
-            budget: Arc::clone(&budget),
-            memory_bytes: AtomicUsize::new(0),
-            inputs: Inputs::install(&lua, &globals, platform)?,
-        });
-        let context = pure::install(&lua, &globals, &prelude.wrap, &bounds, pure_functions())?;
+        let inputs = Inputs::install(&lua, &globals, platform)?;
+        let context = pure::install(&lua, &globals, &prelude.wrap, Arc::clone(&budget), inputs)?;
 
         internal.raw_set("note_raised", lua.create_function(raised::note)?)?;
         prelude.finish.call::<()>(&internal)?;
@@ -280,7 +275,6 @@ impl VirtualMachine {
             require_from: prelude.require_from,
             requires_nothing,
             budget,
-            bounds,
             context,
             lua,
         })
@@ -347,7 +341,7 @@ impl VirtualMachine {
 
         // What is already on the heap does not count towards the call's limit.
         let call_bytes = limits.call_memory_bytes;
-        self.bounds.memory_bytes.store(call_bytes, Relaxed);
+        self.context.memory_bytes.store(call_bytes, Relaxed);
         let used_bytes = self.heap.begin(&self.lua, call_bytes);
         self.lua.set_memory_limit(used_bytes + call_bytes)?;
         Ok(())
@@ -379,27 +373,17 @@ impl VirtualMachine {
         Ok(result)
     }
 
-    /// Whether the running request has used its random numbers or the time.
-    pub(crate) fn has_used_inputs(&self) -> bool {
-        self.bounds.inputs.is_used()
-    }
-
-    /// Ends the effect of `math.randomseed` for the running request.
-    pub(crate) fn forget_seed(&self) {
-        self.bounds.inputs.forget_seed();
-    }
-
     /// Makes the code that runs from now on take its random numbers and its time from a request.
     /// Call this for each request, since it also drops what the last one has left.
     pub fn take_inputs_from(&self, transaction: &Transaction<'_>) {
-        self.bounds.inputs.take_from(transaction);
+        self.context.inputs.take_from(transaction);
     }
 
     /// Tells a request if its code has read the time through the library `os`, whose functions do
     /// not reach the transaction themselves.
     #[inline]
     pub(crate) fn report_time_read(&self, transaction: &Transaction<'_>) {
-        if self.bounds.inputs.has_read_time() {
+        if self.context.inputs.has_read_time() {
             transaction.note_time_read();
         }
     }
