@@ -1,7 +1,5 @@
 //! Checks a call's keys and arguments against its function's declaration.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use cirrus_kv::parse_integer;
 use cirrus_proto::v1::lua_value::Kind;
@@ -10,27 +8,11 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason, counted};
 
+use crate::api::{MANY, argument_count};
 use crate::declarations::VARIADIC;
 use crate::invocation::Arguments;
+use crate::path::shortened;
 use crate::text::EXACT_INTEGER_MAX;
-
-/// Maximum length of a refused argument in a message, in characters.
-const SHOWN_CHARS: usize = 40;
-
-/// The checked arguments, as the function receives them.
-pub(crate) enum Checked<'a> {
-    Strings(&'a [Bytes]),
-    Values(Cow<'a, [LuaValue]>),
-}
-
-impl Checked<'_> {
-    pub(crate) fn arguments(&self) -> Arguments<'_> {
-        match self {
-            Checked::Strings(strings) => Arguments::Strings(strings),
-            Checked::Values(values) => Arguments::Values(values),
-        }
-    }
-}
 
 /// Checks whether a function with this declaration may be called with `key_count` keys and these
 /// arguments.
@@ -45,34 +27,29 @@ pub fn check_arguments(
 }
 
 /// Checks the number of keys, and the number and types of arguments. Converts strings to the
-/// declared types of their parameters.
+/// declared types of their parameters, and returns these values. `None` means that the function
+/// receives the arguments as they are.
 ///
 /// Fails with [`Reason::InvalidField`], and names the field and the parameter.
-pub(crate) fn check<'a>(
+pub(crate) fn check(
     declaration: &ProcedureDeclaration,
     key_count: usize,
-    arguments: Arguments<'a>,
-) -> Result<Checked<'a>, Failure> {
+    arguments: Arguments<'_>,
+) -> Result<Option<Vec<LuaValue>>, Failure> {
     check_key_count(declaration, key_count)?;
 
     // A function that declares no parameters accepts any arguments.
     if declaration.parameters.is_empty() {
-        return Ok(match arguments {
-            Arguments::Strings(strings) => Checked::Strings(strings),
-            Arguments::Values(values) => Checked::Values(Cow::Borrowed(values)),
-        });
+        return Ok(None);
     }
 
     check_argument_count(declaration, arguments)?;
     match arguments {
         Arguments::Values(values) => {
             check_types(declaration, values)?;
-            Ok(Checked::Values(Cow::Borrowed(values)))
+            Ok(None)
         }
-        Arguments::Strings(strings) => {
-            let values = convert_strings(declaration, strings)?;
-            Ok(Checked::Values(Cow::Owned(values)))
-        }
+        Arguments::Strings(strings) => convert_strings(declaration, strings).map(Some),
     }
 }
 
@@ -166,11 +143,11 @@ fn check_argument_count(
         .iter()
         .filter(|parameter| !parameter.optional && parameter.name != VARIADIC)
         .count();
-    let most = parameters.len();
+    let most = if is_unlimited { MANY } else { parameters.len() };
+    let allowed = least..=most;
 
     let count = arguments.count();
-    let has_too_many = count > most && !is_unlimited;
-    if count >= least && !has_too_many {
+    if allowed.contains(&count) {
         return Ok(());
     }
 
@@ -178,13 +155,7 @@ fn check_argument_count(
         Arguments::Strings(_) => "args",
         Arguments::Values(_) => "values",
     };
-    let expected = if is_unlimited {
-        format!("at least {}", counted(least, "argument"))
-    } else if least == most {
-        counted(least, "argument")
-    } else {
-        format!("{least} to {most} arguments")
-    };
+    let expected = argument_count(&allowed);
     let names: Vec<&str> = parameters
         .iter()
         .map(|parameter| parameter.name.as_str())
@@ -275,9 +246,5 @@ fn shown(value: &LuaValue) -> String {
 
 /// Quotes the beginning of an argument for a message.
 fn quoted(bytes: &[u8]) -> String {
-    // Convert no more bytes than necessary: a character takes at most 4.
-    let head = &bytes[..bytes.len().min(SHOWN_CHARS * 4)];
-    let text = String::from_utf8_lossy(head);
-    let shown: String = text.chars().take(SHOWN_CHARS).collect();
-    format!("{shown:?}")
+    format!("{:?}", shortened(bytes))
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Maximum length of a field's name in a path, in characters.
+/// Maximum length of a field's name or an argument in a message, in characters.
 const NAME_CHARS: usize = 40;
 
 /// The steps from the whole value, `$`, to the current one.
@@ -46,7 +46,7 @@ pub(crate) fn is_identifier(name: &[u8]) -> bool {
     !first.is_ascii_digit() && name.iter().all(is_word_byte)
 }
 
-/// Returns the first [`NAME_CHARS`] characters of a name, for a message.
+/// Returns the first [`NAME_CHARS`] characters of a name or an argument, for a message.
 pub(crate) fn shortened(name: &[u8]) -> String {
     // Convert no more bytes than necessary: a character takes at most 4.
     let head = &name[..name.len().min(NAME_CHARS * 4)];

@@ -24,7 +24,7 @@ use crate::declarations::function_not_found;
 use crate::errors::{LuaErrorKind, ScriptError, call_killed, call_memory, call_timeout, classify};
 use crate::handlers::HandlerAccess;
 use crate::instance::{Export, Instance, Loaded, Sharing};
-use crate::invocation::{CallOutcome, CallResult, Invocation};
+use crate::invocation::{Arguments, CallOutcome, CallResult, Invocation};
 use crate::library::{LibrarySource, compile};
 use crate::parameters::check;
 use crate::platform::Platform;
@@ -209,13 +209,15 @@ impl Runtime {
         self.stack.clear();
 
         // The check also converts strings to the declared types of their parameters.
-        let checked;
+        let converted;
         let mut invocation = invocation;
         let mut is_read_only = false;
         if let Some(declaration) = invocation.declaration {
             let key_count = 1 + invocation.more_keys.len();
-            checked = check(declaration, key_count, invocation.arguments)?;
-            invocation.arguments = checked.arguments();
+            converted = check(declaration, key_count, invocation.arguments)?;
+            if let Some(values) = &converted {
+                invocation.arguments = Arguments::Values(values);
+            }
             is_read_only = declaration.read_only;
         }
 

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use cirrus_kv::tables::database_keys::past;
 use cirrus_kv::{Transaction, Value as Stored};
 use cirrus_proto::merge::Direction;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, counted};
 use mlua::{Function, Lua, MultiValue, Table, Value};
 
 use crate::KeyScope;
@@ -501,10 +501,8 @@ fn check_argument_count(expected: &RangeInclusive<usize>, count: usize) -> Resul
 /// Returns the expected number of arguments in words, for error messages.
 pub fn argument_count(expected: &RangeInclusive<usize>) -> String {
     match (*expected.start(), *expected.end()) {
-        (1, 1) => "1 argument".to_owned(),
-        (1, MANY) => "at least 1 argument".to_owned(),
-        (least, MANY) => format!("at least {least} arguments"),
-        (least, most) if least == most => format!("{least} arguments"),
+        (least, MANY) => format!("at least {}", counted(least, "argument")),
+        (least, most) if least == most => counted(least, "argument"),
         (least, most) => format!("{least} to {most} arguments"),
     }
 }
