@@ -20,23 +20,14 @@ pub(crate) const OUT_OF_MEMORY: &str = "not enough memory";
 pub(crate) const TRACEBACK: &str = "\nstack traceback:";
 
 /// The reason why code failed in a virtual machine.
+#[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
     /// An error raised in Lua or by mlua.
-    Lua(Error),
+    #[error(transparent)]
+    Lua(#[from] Error),
     /// A failure that this crate's Rust code detected.
-    Failure(Failure),
-}
-
-impl From<Error> for ScriptError {
-    fn from(error: Error) -> Self {
-        ScriptError::Lua(error)
-    }
-}
-
-impl From<Failure> for ScriptError {
-    fn from(failure: Failure) -> Self {
-        ScriptError::Failure(failure)
-    }
+    #[error(transparent)]
+    Failure(#[from] Failure),
 }
 
 /// The meaning of an error raised in Lua.

@@ -17,7 +17,6 @@ pub(crate) mod sql;
 mod status;
 
 use std::any::Any;
-use std::fmt;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::time::Instant;
 
@@ -450,10 +449,13 @@ pub fn one(value: impl Into<Option<Value>>) -> Answer {
 }
 
 /// The reason why an operation did not succeed.
+#[derive(Debug, thiserror::Error)]
 pub enum Raised {
     /// The engine or the shard's scope refused the operation. The script can catch this error.
-    Failure(Failure),
+    #[error(transparent)]
+    Failure(#[from] Failure),
     /// The script itself raised this failure. If it catches the error, it gets `text`.
+    #[error("{text}")]
     Status {
         /// The error as the script sees it.
         text: String,
@@ -461,31 +463,11 @@ pub enum Raised {
         failure: Failure,
     },
     /// The script passed wrong arguments.
+    #[error("{0}")]
     Misuse(String),
     /// An error from Luau: out of memory or time.
-    Lua(mlua::Error),
-}
-
-impl fmt::Display for Raised {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Raised::Failure(failure) => failure.fmt(formatter),
-            Raised::Status { text, .. } | Raised::Misuse(text) => formatter.write_str(text),
-            Raised::Lua(error) => error.fmt(formatter),
-        }
-    }
-}
-
-impl From<Failure> for Raised {
-    fn from(failure: Failure) -> Self {
-        Raised::Failure(failure)
-    }
-}
-
-impl From<mlua::Error> for Raised {
-    fn from(error: mlua::Error) -> Self {
-        Raised::Lua(error)
-    }
+    #[error(transparent)]
+    Lua(#[from] mlua::Error),
 }
 
 fn check_argument_count(expected: &RangeInclusive<usize>, count: usize) -> Result<(), Raised> {
