@@ -100,11 +100,7 @@ fn line_at(text: &str, library: &str) -> Option<u32> {
 }
 
 fn truncated(message: &str) -> &str {
-    let mut end = message.len().min(MESSAGE_BYTES);
-    while !message.is_char_boundary(end) {
-        end -= 1;
-    }
-    &message[..end]
+    &message[..message.floor_char_boundary(MESSAGE_BYTES)]
 }
 
 /// Returns the failure for a library whose source cannot be used.

@@ -135,6 +135,7 @@ pub mod sandbox {
     pub use crate::errors::{LuaErrorKind, PRELUDE, ScriptError, classify, library_invalid};
     pub use crate::instance::{Source, may_reuse};
     pub use crate::library::compile;
+    pub use crate::path::is_identifier;
     pub use crate::platform::Platform;
     pub use crate::stack::current_stack;
     pub use crate::values::{from_lua, to_lua};

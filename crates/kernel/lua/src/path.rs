@@ -38,7 +38,8 @@ impl fmt::Display for Path {
     }
 }
 
-pub(crate) fn is_identifier(name: &[u8]) -> bool {
+/// Whether a name has only letters, digits and `_`, and does not begin with a digit.
+pub fn is_identifier(name: &[u8]) -> bool {
     let Some(first) = name.first() else {
         return false;
     };

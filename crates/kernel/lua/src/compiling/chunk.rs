@@ -335,15 +335,11 @@ impl<'a> Reader<'a> {
     }
 
     fn byte(&mut self) -> Result<u8, Unreadable> {
-        let (&first, rest) = self.unread.split_first().ok_or(Unreadable)?;
-        self.unread = rest;
-        Ok(first)
+        self.unread.split_off_first().copied().ok_or(Unreadable)
     }
 
     fn bytes(&mut self, count: usize) -> Result<&'a [u8], Unreadable> {
-        let (bytes, rest) = self.unread.split_at_checked(count).ok_or(Unreadable)?;
-        self.unread = rest;
-        Ok(bytes)
+        self.unread.split_off(..count).ok_or(Unreadable)
     }
 
     fn skip(&mut self, count: usize) -> Result<(), Unreadable> {

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use cirrus_lua::sandbox::{Layout, describe};
+use cirrus_lua::sandbox::{Layout, describe, is_identifier};
 use mlua::{Lua, Table, Value};
 
 /// Maximum depth to which nested tables are compared.
@@ -13,13 +13,7 @@ fn as_identifier(key: &Value) -> Option<String> {
     let Value::String(key) = key else {
         return None;
     };
-    let name = key.to_str().ok()?;
-
-    let begins_well = name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
-    let is_one_word = name
-        .chars()
-        .all(|character| character.is_ascii_alphanumeric() || character == '_');
-    (begins_well && is_one_word).then(|| name.to_owned())
+    is_identifier(&key.as_bytes()).then(|| key.to_string_lossy())
 }
 
 /// Compares a table's keys: numbers come first, then strings, then all others.

@@ -4,7 +4,7 @@ use mlua::{Lua, Value};
 
 use super::DEPTH_MAX;
 use crate::api::pure::{Context, Returned};
-use crate::api::{Raised, hex_digits, string};
+use crate::api::{PIECE_BYTES, Raised, hex_digits, string};
 use crate::vm::value_stack::{self, Item, Reader, TableRef};
 use crate::walk::{Format, Shape, Walk, WalkError, WalkResult, for_each_element};
 
@@ -18,9 +18,6 @@ const JSON: Format = Format {
 
 /// The output begins with this capacity, in bytes.
 const USUAL_TEXT_BYTES: usize = 1024;
-
-/// Strings are escaped in pieces of this size, with a check of time and memory between them.
-const PIECE_BYTES: usize = 64 * 1024;
 
 /// `json.encode(value)`: returns the text.
 pub(super) fn encode(
@@ -148,7 +145,7 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    /// Writes the contents of any string.
+    /// Writes the contents of any string, in pieces, with a check of time and memory between them.
     #[inline(never)]
     fn escaped(&mut self, bytes: &[u8]) -> WalkResult<()> {
         if let Err(error) = std::str::from_utf8(bytes) {
