@@ -125,11 +125,11 @@ pub mod bytecode {
 
 /// The sandbox itself, for tools that look into it or run their own code in it.
 pub mod sandbox {
-    pub use crate::api::argument_count;
     pub use crate::api::extension::ActiveExtensions;
     pub use crate::api::pure::{Context, Returned};
     pub use crate::api::registry::signatures;
     pub use crate::api::sql::Sql;
+    pub use crate::api::{Outcome, argument_count, raise_text};
     pub use crate::call_log::CallLog;
     pub use crate::describe::{Layout, describe};
     pub use crate::errors::{LuaErrorKind, PRELUDE, ScriptError, classify, library_invalid};

@@ -270,11 +270,7 @@ impl<'a, 'v> Access<'a, 'v> {
     /// Runs one operation for the script. The first argument is the operation's index, which the
     /// prelude adds. Returns three values: the error to raise, or nil, and the operation's two
     /// results.
-    pub fn enter(
-        &mut self,
-        lua: &Lua,
-        mut arguments: MultiValue,
-    ) -> mlua::Result<(Value, Value, Value)> {
+    pub fn enter(&mut self, lua: &Lua, mut arguments: MultiValue) -> Outcome {
         let operation = match arguments.pop_front() {
             Some(Value::Integer(index)) => {
                 registry::operation(self.extensions.list, index as usize)
@@ -299,11 +295,7 @@ impl<'a, 'v> Access<'a, 'v> {
 
         match outcome {
             Ok((first, second)) => Ok((Value::Nil, first, second)),
-            Err(raised) => {
-                let text = self.note_error(operation, raised)?;
-                let error = Value::String(lua.create_string(text)?);
-                Ok((error, Value::Nil, Value::Nil))
-            }
+            Err(raised) => raise_text(lua, &self.note_error(operation, raised)?),
         }
     }
 
@@ -446,6 +438,16 @@ pub type Answer = Result<(Value, Value), Raised>;
 #[inline]
 pub fn one(value: impl Into<Option<Value>>) -> Answer {
     Ok((value.into().unwrap_or(Value::Nil), Value::Nil))
+}
+
+/// What a Rust function returns to the Lua code that wraps it: the error to raise, or nil, and then
+/// two results.
+pub type Outcome = mlua::Result<(Value, Value, Value)>;
+
+/// Returns the outcome that raises this text as an error.
+pub fn raise_text(lua: &Lua, text: &str) -> Outcome {
+    let error = Value::String(lua.create_string(text)?);
+    Ok((error, Value::Nil, Value::Nil))
 }
 
 /// The reason why an operation did not succeed.

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use mlua::{Function, Lua, MultiValue, Table, Value};
 
 use super::registry::pure_functions;
-use super::{Raised, check_argument_count, check_budget, define};
+use super::{Outcome, Raised, check_argument_count, check_budget, define, raise_text};
 use crate::errors::OUT_OF_MEMORY;
 use crate::vm::budget::CpuBudget;
 use crate::vm::inputs::Inputs;
@@ -51,23 +51,10 @@ impl Context {
 
     /// Runs a function for the script. Returns three values, of which at most one is not nil: the
     /// error to raise, the result, or the digits of a result that is a 64-bit integer.
-    fn enter(
-        &self,
-        function: &PureFunction,
-        lua: &Lua,
-        mut arguments: MultiValue,
-    ) -> mlua::Result<(Value, Value, Value)> {
+    fn enter(&self, function: &PureFunction, lua: &Lua, mut arguments: MultiValue) -> Outcome {
         match self.run(function, lua, arguments.make_contiguous()) {
-            Ok(Returned::Value(value)) => Ok((Value::Nil, value, Value::Nil)),
-            Ok(Returned::Integer(integer)) => {
-                let digits = Value::String(lua.create_string(integer.to_string())?);
-                Ok((Value::Nil, Value::Nil, digits))
-            }
-            Err(raised) => {
-                let text = function.error_text(raised)?;
-                let error = Value::String(lua.create_string(text)?);
-                Ok((error, Value::Nil, Value::Nil))
-            }
+            Ok(returned) => returned.into_outcome(lua),
+            Err(raised) => raise_text(lua, &function.error_text(raised)?),
         }
     }
 
@@ -117,6 +104,19 @@ pub enum Returned {
     Value(Value),
     /// An integer that a double cannot hold exactly. It becomes Luau's type `integer`.
     Integer(i64),
+}
+
+impl Returned {
+    /// Returns the outcome without an error: the result, or else the digits of an integer.
+    pub fn into_outcome(self, lua: &Lua) -> Outcome {
+        match self {
+            Returned::Value(value) => Ok((Value::Nil, value, Value::Nil)),
+            Returned::Integer(integer) => {
+                let digits = Value::String(lua.create_string(integer.to_string())?);
+                Ok((Value::Nil, Value::Nil, digits))
+            }
+        }
+    }
 }
 
 /// Defines these functions and `json.null`, and returns the context that the functions share.

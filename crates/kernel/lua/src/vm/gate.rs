@@ -2,11 +2,12 @@
 #![allow(unsafe_code)]
 
 use std::ptr;
-use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicPtr};
 
-use mlua::{Lua, MultiValue, Value};
+use mlua::{Lua, MultiValue};
 
-use crate::api::Access;
+use crate::api::{Access, Outcome, raise_text};
 
 /// The error of the API's functions while no procedure is running.
 pub(super) const UNAVAILABLE: &str = "keys are not available while the library loads; move this \
@@ -50,15 +51,10 @@ impl Gate {
     }
 
     /// Runs an operation with the access that is lent: see [`Access::enter`].
-    pub(super) fn enter(
-        &self,
-        lua: &Lua,
-        arguments: MultiValue,
-    ) -> mlua::Result<(Value, Value, Value)> {
+    pub(super) fn enter(&self, lua: &Lua, arguments: MultiValue) -> Outcome {
         let access = self.access.load(Relaxed).cast::<Access<'_, '_>>();
         if access.is_null() {
-            let error = Value::String(lua.create_string(UNAVAILABLE)?);
-            return Ok((error, Value::Nil, Value::Nil));
+            return raise_text(lua, UNAVAILABLE);
         }
         // An operation might run a script's metamethod, which might begin another operation.
         if self.is_busy.load(Relaxed) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use cirrus_kv::timers::Timer;
 use cirrus_kv::{MemoryShard, Savepoint, Transaction, users};
 use cirrus_lua::extension::{Access, CpuBudget, check_budget};
-use cirrus_lua::sandbox::{ActiveExtensions, CallLog, Platform, Sql, VirtualMachine};
+use cirrus_lua::sandbox::{ActiveExtensions, CallLog, Outcome, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
     AnyKey, Arguments, CallResult, Invocation, KeyScope, Runtime, SqlDatabases, SqlStore, Step,
     Trace, check_trigger, fit_arguments,
@@ -183,7 +183,7 @@ impl<'a> Shards<'a> {
         machine: &VirtualMachine,
         file: &str,
         environment: &LuaTable,
-    ) -> mlua::Result<(Value, Value, Value)> {
+    ) -> Outcome {
         let trace = Trace::begin();
         let mut transaction = self.memory.begin();
         transaction.set_seed(self.platform.simulated_seed());

@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use cirrus_lua::extension::{integer, text, type_name};
 use cirrus_lua::modules::Required;
-use cirrus_lua::sandbox::{Layout, Returned, ScriptError, compile, describe, from_lua, to_lua};
+use cirrus_lua::sandbox::{
+    Layout, Outcome, Returned, ScriptError, compile, describe, from_lua, raise_text, to_lua,
+};
 use cirrus_lua::{CallResult, LibrarySource};
 use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::{CallRequest, LuaValue};
@@ -15,10 +17,6 @@ use super::Harness;
 use crate::testing::difference::difference;
 use crate::testing::report::TestCall;
 use crate::testing::shards::CallReport;
-
-/// The results of a function for tests: the error to raise, or nil; the value; and, if the value is
-/// a 64-bit integer, its digits instead.
-type Answer = mlua::Result<(Value, Value, Value)>;
 
 /// How a call passes its arguments and its result.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,14 +43,14 @@ impl From<mlua::Error> for RequestError {
 impl Harness<'_> {
     /// Runs a call, and records it as the test's last one. `given` has the procedure's name, its
     /// key or keys, and its arguments.
-    pub(super) fn call(&self, lua: &Lua, given: MultiValue, typing: Typing) -> Answer {
+    pub(super) fn call(&self, lua: &Lua, given: MultiValue, typing: Typing) -> Outcome {
         let after_procedure = given.iter().skip(1);
         let arguments = after_procedure
             .map(|value| describe(lua, value, &Layout::REPORT))
             .collect::<mlua::Result<_>>()?;
         let request = match self.request(lua, given, typing) {
             Ok(request) => request,
-            Err(RequestError::Misuse(message)) => return raise_message(lua, message),
+            Err(RequestError::Misuse(message)) => return raise_text(lua, &message),
             Err(RequestError::Lua(error)) => return Err(error),
         };
 
@@ -82,16 +80,12 @@ impl Harness<'_> {
                 return Ok(answer);
             }
         };
-        match result {
-            Returned::Value(value) => {
-                record_call(Ok(describe(lua, &value, &Layout::REPORT)?));
-                return_value(value)
-            }
-            Returned::Integer(integer) => {
-                record_call(Ok(integer.to_string()));
-                return_integer(lua, integer)
-            }
-        }
+        let described = match &result {
+            Returned::Value(value) => describe(lua, value, &Layout::REPORT)?,
+            Returned::Integer(integer) => integer.to_string(),
+        };
+        record_call(Ok(described));
+        result.into_outcome(lua)
     }
 
     /// Parses what a test has passed to `call` or `call_text`.
@@ -150,7 +144,7 @@ impl Harness<'_> {
     }
 
     /// Implements `require` for the test file.
-    pub(super) fn require(&self, lua: &Lua, name: Value) -> Answer {
+    pub(super) fn require(&self, lua: &Lua, name: Value) -> Outcome {
         let Value::String(name) = name else {
             return misuse(lua, "require takes the name of a library, got", &name);
         };
@@ -239,7 +233,7 @@ impl Harness<'_> {
     }
 
     /// Implements `advance`, which moves the clock by some milliseconds and returns the new time.
-    pub(super) fn advance(&self, lua: &Lua, by: Value) -> Answer {
+    pub(super) fn advance(&self, lua: &Lua, by: Value) -> Outcome {
         let Some(by_ms) = integer(&by).and_then(|by_ms| u64::try_from(by_ms).ok()) else {
             let problem = "advance takes a non-negative whole number of milliseconds, got";
             return misuse(lua, problem, &by);
@@ -251,7 +245,7 @@ impl Harness<'_> {
     }
 
     /// Returns the answer that raises a failure, as the table that tests receive as an error.
-    fn raise_failure(&self, lua: &Lua, failure: &Failure) -> Answer {
+    fn raise_failure(&self, lua: &Lua, failure: &Failure) -> Outcome {
         let metadata = &failure.metadata;
         let line: Option<u32> = metadata.get("line").and_then(|line| line.parse().ok());
 
@@ -269,7 +263,7 @@ impl Harness<'_> {
             .map(|(name, value)| (name.as_str(), value.as_str()));
         table.raw_set("metadata", lua.create_table_from(pairs)?)?;
         table.set_metatable(Some(self.failure.clone()))?;
-        raise(Value::Table(table))
+        Ok((Value::Table(table), Value::Nil, Value::Nil))
     }
 }
 
@@ -314,27 +308,13 @@ fn text_argument(lua: &Lua, number: usize, argument: &Value) -> Result<Bytes, Re
     })
 }
 
-fn return_value(value: Value) -> Answer {
+fn return_value(value: Value) -> Outcome {
     Ok((Value::Nil, value, Value::Nil))
 }
 
-/// Returns a 64-bit integer as its digits, from which expect.luau makes the value.
-fn return_integer(lua: &Lua, integer: i64) -> Answer {
-    let digits = lua.create_string(integer.to_string())?;
-    Ok((Value::Nil, Value::Nil, Value::String(digits)))
-}
-
-fn raise(error: Value) -> Answer {
-    Ok((error, Value::Nil, Value::Nil))
-}
-
-fn raise_message(lua: &Lua, message: String) -> Answer {
-    raise(Value::String(lua.create_string(message)?))
-}
-
 /// Raises `problem`, followed by the type of the wrong argument.
-fn misuse(lua: &Lua, problem: &str, argument: &Value) -> Answer {
-    raise_message(lua, format!("{problem} {}", type_name(argument)))
+fn misuse(lua: &Lua, problem: &str, argument: &Value) -> Outcome {
+    raise_text(lua, &format!("{problem} {}", type_name(argument)))
 }
 
 /// Compares two values. Returns an error message if that is not possible, and the path of the first
