@@ -8,13 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_proto::limits::Limits;
-use mlua::{Function, LuaString, MultiValue, Scope, Table, Value};
-
-use super::report::{TestCall, TestFailure, TestReport};
-use super::shards::{CLOCK_BEGINS_MS, Shards};
-use super::{TestFile, TestSettings};
-use crate::sources::Linker;
 use cirrus_lua::Frame;
 use cirrus_lua::extension::{run_prelude, type_name};
 use cirrus_lua::sandbox::{
@@ -22,7 +15,14 @@ use cirrus_lua::sandbox::{
     current_stack, describe,
 };
 use cirrus_lua_extensions::EXTENSIONS;
+use cirrus_proto::limits::Limits;
+use mlua::{Function, LuaString, MultiValue, Scope, Table, Value};
 use natives::{Typing, difference_for_lua};
+
+use super::report::{TestCall, TestFailure, TestReport};
+use super::shards::{CLOCK_BEGINS_MS, Shards};
+use super::{TestFile, TestSettings};
+use crate::sources::Linker;
 
 pub(super) struct Harness<'a> {
     file: TestFile<'a>,
@@ -59,30 +59,28 @@ impl<'a> Harness<'a> {
         settings: &'a TestSettings,
     ) -> Result<Self, Box<TestFailure>> {
         let platform = Platform::simulated(CLOCK_BEGINS_MS, settings.seed);
-        let create = || {
-            let machine = VirtualMachine::new(Arc::default(), platform.clone(), EXTENSIONS)?;
-            let environment = machine.environment()?;
-            let lua = machine.lua();
-            let failure = lua.create_table()?;
-            let expectation = lua.create_table()?;
-            let modules = Requirable::with_capacity(lua, 0)?;
-            Ok(Harness {
-                file,
-                bytecode,
-                linker,
-                settings,
-                environment,
-                failure,
-                expectation,
-                shards: RefCell::new(Shards::new(linker, settings, platform.clone())),
-                last_call: RefCell::default(),
-                libraries: RefCell::default(),
-                modules,
-                last_error: RefCell::default(),
-                machine,
-            })
-        };
-        create().map_err(|error| TestFailure::internal(&error))
+
+        let machine = VirtualMachine::new(Arc::default(), platform.clone(), EXTENSIONS)?;
+        let environment = machine.environment()?;
+        let lua = machine.lua();
+        let failure = lua.create_table()?;
+        let expectation = lua.create_table()?;
+        let modules = Requirable::with_capacity(lua, 0)?;
+        Ok(Harness {
+            file,
+            bytecode,
+            linker,
+            settings,
+            environment,
+            failure,
+            expectation,
+            shards: RefCell::new(Shards::new(linker, settings, platform)),
+            last_call: RefCell::default(),
+            libraries: RefCell::default(),
+            modules,
+            last_error: RefCell::default(),
+            machine,
+        })
     }
 
     /// Returns the names of the file's tests, in the order of the source.
@@ -131,16 +129,15 @@ impl<'a> Harness<'a> {
         &self,
         work: impl FnOnce(&[Test], &Function) -> Result<R, Box<TestFailure>>,
     ) -> Result<R, Box<TestFailure>> {
-        let internal = |error: mlua::Error| TestFailure::internal(&error);
         let limits = Limits {
             call_cpu_ms: self.settings.test_cpu_ms,
             call_memory_bytes: self.settings.test_memory_bytes,
             ..self.settings.limits
         };
-        self.machine.begin(&limits, None).map_err(internal)?;
+        self.machine.begin(&limits, None)?;
 
         // The Lua functions that borrow the harness only exist within this scope.
-        let scoped = self.machine.lua().scope(|scope| {
+        self.machine.lua().scope(|scope| {
             self.define_test_functions(scope)?;
             self.open_api(scope)?;
             let record_error = self.error_recorder(scope)?;
@@ -152,8 +149,7 @@ impl<'a> Harness<'a> {
                 .and_then(|returned| work(&self.tests(&returned)?, &record_error));
             self.machine.close_gate()?;
             Ok(outcome)
-        });
-        scoped.map_err(internal)?
+        })?
     }
 
     /// Runs expect.luau, which adds the functions for tests to the file's environment.
@@ -340,13 +336,9 @@ struct Test {
 }
 
 /// Adds the table's functions whose names begin with `test`.
-fn collect_tests(
-    table: &Table,
-    by_name: &mut BTreeMap<String, Test>,
-) -> Result<(), Box<TestFailure>> {
+fn collect_tests(table: &Table, by_name: &mut BTreeMap<String, Test>) -> mlua::Result<()> {
     for pair in table.pairs::<Value, Value>() {
-        let pair = pair.map_err(|error| TestFailure::internal(&error))?;
-        let (Value::String(name), Value::Function(function)) = pair else {
+        let (Value::String(name), Value::Function(function)) = pair? else {
             continue;
         };
         let name = name.to_string_lossy();

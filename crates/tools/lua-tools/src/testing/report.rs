@@ -94,9 +94,11 @@ impl TestFailure {
             ..TestFailure::default()
         }
     }
+}
 
-    /// Creates the failure for an internal error, which is not the test's fault.
-    pub(super) fn internal(error: &mlua::Error) -> Box<Self> {
+/// An error of mlua is an internal error, which is not the test's fault.
+impl From<mlua::Error> for Box<TestFailure> {
+    fn from(error: mlua::Error) -> Self {
         Box::new(TestFailure::with_message(error.to_string()))
     }
 }

@@ -155,7 +155,7 @@ impl<'a> Shards<'a> {
                 .try_run(|transaction| users::delete_step(&id.user, transaction))?;
             return Ok(());
         }
-        let Err(failure) = self.call_for(&timer.call()?, Some(&timer)).outcome else {
+        let Err(failure) = self.call(&timer.call()?, Some(&timer)).outcome else {
             return Ok(());
         };
 
@@ -224,13 +224,8 @@ impl<'a> Shards<'a> {
         answer
     }
 
-    /// Runs a call as a server does.
-    pub(super) fn call(&mut self, request: &CallRequest) -> CallReport {
-        self.call_for(request, None)
-    }
-
-    /// Runs a client's call, or that of a timer or a message.
-    fn call_for(&mut self, request: &CallRequest, timer: Option<&Timer>) -> CallReport {
+    /// Runs a client's call, or that of a timer or a message, as a server does.
+    pub(super) fn call(&mut self, request: &CallRequest, timer: Option<&Timer>) -> CallReport {
         let home_key = timer.map_or(&request.key, |timer| &timer.id.user);
         let shard_id = shard_of_key(home_key, self.settings.shard_count);
         let platform = &self.platform;

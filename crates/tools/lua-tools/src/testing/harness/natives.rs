@@ -58,7 +58,7 @@ impl Harness<'_> {
             outcome,
             steps,
             writes,
-        } = self.shards()?.call(&request);
+        } = self.shards()?.call(&request, None);
         let record_call = |outcome| {
             *self.last_call.borrow_mut() = Some(TestCall {
                 procedure: request.procedure.clone(),
