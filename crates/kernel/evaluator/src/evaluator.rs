@@ -23,7 +23,6 @@ use cirrus_kv::{
     AnyKey, Cost, KeyScope, ShardHead, Transaction, collections, describe, erasures, has_sql,
     try_evaluate, users,
 };
-use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::v1::{CallRequest, CallResponse, DeleteRangeRequest, SlotRange};
@@ -86,11 +85,6 @@ impl ShardEvaluator {
             cordons: Cordons::default(),
             forecasts: Forecasts::default(),
         }
-    }
-
-    /// Returns the handle with which other threads can watch and kill the running call.
-    pub(crate) fn control(&self) -> Arc<CallControl> {
-        self.calls.control()
     }
 
     /// Runs users' code through the quarantine. `Err` means that the quarantine has refused or

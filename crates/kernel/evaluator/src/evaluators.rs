@@ -2,18 +2,15 @@
 
 use std::hash::{DefaultHasher, Hash as _};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use cirrus_catalog::{ANY_INDEX, CATALOG_SHARD, CatalogHandle};
 use cirrus_diagnosis::{KilledAttempt, Monitor};
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
-use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{
-    Caller, Command, EndCanary, FollowLocalLogsResponse, Query, reply,
-};
-use cirrus_proto::limits::Limits;
+use cirrus_proto::internal::v1::{Caller, Command, EndCanary, FollowLocalLogsResponse, reply};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
@@ -23,7 +20,6 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, ShardMap};
 use cirrus_quarantine::Quarantine;
 use cirrus_replication::{Evaluator, Replication, Shard};
-use futures::future::BoxFuture;
 use futures::stream::{self, Stream, StreamExt as _};
 use tokio::time::Instant;
 
@@ -35,38 +31,35 @@ use crate::features::{Attachments, not_attached};
 use crate::pool::ReadPool;
 use crate::procedure_settings::ProcedureSettings;
 use crate::quotas::{Shares, StoredBytes};
-use crate::reads::{ReadCalls, ReadOutcome, ReadRun, Reader, ScanPageCounters, SnapshotRead};
+use crate::reads::{Reader, ScanPageCounters};
 use crate::rights::Rights;
 use crate::{governor, hot_names};
 
-/// All evaluators of a node.
+/// All evaluators of a node. Its methods that read replicas are in `reads`.
 pub struct Evaluators {
-    context: NodeContext,
-    attachments: Arc<Attachments>,
-    controls: Arc<CallControls>,
-    reader: Reader,
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) attachments: Arc<Attachments>,
+    pub(crate) controls: CallControls,
+    /// Scans that are not brief, and other reads that may need much processor time.
+    pub(crate) pool: ReadPool<()>,
+    /// Runs read-only calls.
+    pub(crate) readers: ReadPool<Reader>,
+    /// Number of readers created so far.
+    pub(crate) reader_count: AtomicU32,
+    pub(crate) scan_pages: ScanPageCounters,
 }
 
 impl Evaluators {
     /// Creates the evaluators. The attachments must have been made with the same context.
     pub fn new(context: NodeContext, attachments: Attachments) -> Evaluators {
-        let attachments = Arc::new(attachments);
-        let controls = Arc::new(CallControls::default());
-        let reader = Reader {
-            limits: context.settings.limits,
-            calls: ReadCalls::new(context.clone(), controls.clone(), attachments.clone()),
-            attachments: attachments.clone(),
-            rights: context.rights.clone(),
-            shares: context.shares.clone(),
-            pool: ReadPool::new("read"),
-            scan_pages: ScanPageCounters::new(),
-        };
-
         Evaluators {
-            context,
-            attachments,
-            controls,
-            reader,
+            context: Arc::new(context),
+            attachments: Arc::new(attachments),
+            controls: CallControls::default(),
+            pool: ReadPool::new("read"),
+            readers: ReadPool::new("call"),
+            reader_count: AtomicU32::new(0),
+            scan_pages: ScanPageCounters::new(),
         }
     }
 
@@ -74,7 +67,7 @@ impl Evaluators {
     pub fn for_shard(&self, shard_id: u32) -> Box<dyn Evaluator> {
         let evaluator = ShardEvaluator::new(shard_id, &self.context, &self.attachments);
         self.controls
-            .register(RuntimeId::Shard(shard_id), evaluator.control());
+            .register(RuntimeId::Shard(shard_id), evaluator.calls.control());
         Box::new(evaluator)
     }
 
@@ -100,7 +93,7 @@ impl Evaluators {
         let mut erasures = self.erasures();
         loop {
             erasures.changed().await;
-            self.reader.calls.discard_caches();
+            self.readers.discard_all();
         }
     }
 
@@ -183,22 +176,6 @@ impl Evaluators {
         self.context.catalog.entry_applied(command, deadline).await
     }
 
-    /// Answers a query from this node's replica, once the query's consistency allows it.
-    ///
-    /// # Errors
-    /// The query's own errors; NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
-    pub async fn answer(
-        &self,
-        shard: &Shard,
-        query: &Query,
-        deadline: Instant,
-    ) -> Result<ReadOutcome, Failure> {
-        if self.monitor().is_observed() {
-            hot_names::count_query(self.monitor(), query);
-        }
-        self.reader.answer(shard, query, deadline).await
-    }
-
     /// On the leader: lets a feature run a command beside the executor.
     ///
     /// # Errors
@@ -215,41 +192,6 @@ impl Evaluators {
             }
         }
         Err(not_attached())
-    }
-
-    /// On the leader: answers a feature's command if it is a brief read. Otherwise says what the
-    /// command needs.
-    ///
-    /// # Errors
-    /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED, PERMISSION_DENIED.
-    pub fn try_as_read<'a>(
-        &'a self,
-        shard: &'a Shard,
-        command: &'a Arc<Command>,
-        seed: Seed,
-        limits: Limits,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<ReadRun, Failure>> {
-        Box::pin(
-            self.reader
-                .try_as_read(&self.context, shard, command, seed, limits, deadline),
-        )
-    }
-
-    /// On the leader: runs a request that only reads once, outside the executor.
-    ///
-    /// # Errors
-    /// The request's own errors; DEADLINE_EXCEEDED, PERMISSION_DENIED; NO_LEADER after a split.
-    pub fn run_on_snapshot<'a>(
-        &'a self,
-        shard: &'a Shard,
-        read: SnapshotRead,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<ReadRun, Failure>> {
-        Box::pin(
-            self.reader
-                .run_on_snapshot(&self.context, shard, read, deadline),
-        )
     }
 
     /// Whether the procedure is declared read-only, according to this node's catalog.

@@ -18,10 +18,9 @@ use cirrus_storage::ShardState;
 use tokio::time::Instant;
 
 use super::command::{CommandRead, ReadRun, check_rights};
-use super::query::Reader;
 use crate::context::NodeContext;
-use crate::erasures::Erasures;
-use crate::features::Attachments;
+use crate::evaluators::Evaluators;
+use crate::features::{Answer, Attachments};
 
 /// A request that only reads, and the cluster's data as it was at one moment.
 pub struct SnapshotRead {
@@ -45,46 +44,50 @@ pub(super) struct SnapshotJob {
     pub(super) shard_id: u32,
     pub(super) read: SnapshotRead,
     clock: Arc<ShardClock>,
-    context: NodeContext,
+    pub(super) context: Arc<NodeContext>,
 }
 
-impl Reader {
-    /// Checks the caller's rights, and runs the request once.
-    pub(crate) async fn run_on_snapshot(
-        &self,
-        context: &NodeContext,
-        shard: &Shard,
+impl Evaluators {
+    /// On the leader: runs a request that only reads once, outside the executor.
+    ///
+    /// # Errors
+    /// The request's own errors; DEADLINE_EXCEEDED, PERMISSION_DENIED; NO_LEADER after a split.
+    pub fn run_on_snapshot<'a>(
+        &'a self,
+        shard: &'a Shard,
         read: SnapshotRead,
         deadline: Instant,
-    ) -> Result<ReadRun, Failure> {
-        let command = read.command.clone();
-        check_rights(&self.rights, shard, &command, deadline).await?;
+    ) -> Answer<'a, ReadRun> {
+        Box::pin(async move {
+            let command = read.command.clone();
+            check_rights(&self.context.rights, shard, &command, deadline).await?;
 
-        // A user who is erased meanwhile may have lost a part of what was fetched.
-        let erasures = Erasures::new(self.rights.keys());
-        let agrees_on_erasures = read
-            .remote
-            .users()
-            .all(|user| erasures.of_user(&user.name) == user.generation);
-        if !agrees_on_erasures {
-            return Ok(ReadRun::NeedsExecutor);
-        }
+            // A user who is erased meanwhile may have lost a part of what was fetched.
+            let erasures = self.erasures();
+            let agrees_on_erasures = read
+                .remote
+                .users()
+                .all(|user| erasures.of_user(&user.name) == user.generation);
+            if !agrees_on_erasures {
+                return Ok(ReadRun::NeedsExecutor);
+            }
 
-        let job = SnapshotJob {
-            shard_id: shard.id(),
-            read,
-            clock: shard.clock().clone(),
-            context: context.clone(),
-        };
-        let user = command.principal().payer(describe(&command).scope().user());
-        if matches!(command.kind, Some(Kind::ReadCall(_))) {
-            return self.calls.run_job(shard, user, job, deadline).await;
-        }
-        let attachments = self.attachments.clone();
-        let work = move |(): &mut (), _: &ShardState| job.run_without_lua(&attachments);
-        self.pool
-            .run_without_snapshot(shard, user, deadline, || Ok(()), work)
-            .await
+            let job = SnapshotJob {
+                shard_id: shard.id(),
+                read,
+                clock: shard.clock().clone(),
+                context: self.context.clone(),
+            };
+            let user = command.principal().payer(describe(&command).scope().user());
+            if matches!(command.kind, Some(Kind::ReadCall(_))) {
+                return self.call_on_snapshot(shard, user, job, deadline).await;
+            }
+            let attachments = self.attachments.clone();
+            let work = move |(): &mut (), _: &ShardState| job.run_without_lua(&attachments);
+            self.pool
+                .run_without_snapshot(shard, user, deadline, || Ok(()), work)
+                .await
+        })
     }
 }
 

@@ -17,14 +17,14 @@ use tokio::time::Instant;
 use super::across_shards::WithoutScans;
 use super::command::{CommandRead, ReadRun, check_rights};
 use super::disk::{CachedRun, Prefetcher, read_on_pool};
-use super::query::Reader;
 use crate::context::NodeContext;
-use crate::features::Attachments;
+use crate::evaluators::Evaluators;
+use crate::features::{Answer, Attachments};
 use crate::quotas::Claim;
 
 /// What all runs of one read share.
 struct BriefRead<'a> {
-    context: &'a NodeContext,
+    context: &'a Arc<NodeContext>,
     attachments: &'a Arc<Attachments>,
     command: &'a Arc<Command>,
     seed: Seed,
@@ -33,38 +33,43 @@ struct BriefRead<'a> {
     clock: &'a Arc<ShardClock>,
 }
 
-impl Reader {
-    /// Runs a command on the leader's state. The executor must run it if it writes, fails, meets a
-    /// lock, scans, or needs time.
-    pub(crate) async fn try_as_read(
-        &self,
-        context: &NodeContext,
-        shard: &Shard,
-        command: &Arc<Command>,
+impl Evaluators {
+    /// On the leader: answers a feature's command if it is a brief read. Otherwise says what the
+    /// command needs. The executor must run it if it writes, fails, meets a lock, scans, or needs
+    /// time.
+    ///
+    /// # Errors
+    /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED, PERMISSION_DENIED.
+    pub fn try_as_read<'a>(
+        &'a self,
+        shard: &'a Shard,
+        command: &'a Arc<Command>,
         seed: Seed,
         limits: Limits,
         deadline: Instant,
-    ) -> Result<ReadRun, Failure> {
-        shard.read_barrier(deadline).await?;
-        check_rights(&context.rights, shard, command, deadline).await?;
+    ) -> Answer<'a, ReadRun> {
+        Box::pin(async move {
+            shard.read_barrier(deadline).await?;
+            check_rights(&self.context.rights, shard, command, deadline).await?;
 
-        let read = BriefRead {
-            context,
-            attachments: &self.attachments,
-            command,
-            seed,
-            limits: &limits,
-            shard_id: shard.id(),
-            clock: shard.clock(),
-        };
-        let misses = match read.run_in_memory(shard) {
-            CachedRun::Ended(run) => return Ok(run),
-            CachedRun::Missed(misses) => misses,
-        };
+            let read = BriefRead {
+                context: &self.context,
+                attachments: &self.attachments,
+                command,
+                seed,
+                limits: &limits,
+                shard_id: shard.id(),
+                clock: shard.clock(),
+            };
+            let misses = match read.run_in_memory(shard) {
+                CachedRun::Ended(run) => return Ok(run),
+                CachedRun::Missed(misses) => misses,
+            };
 
-        // Boxed, since each warm read would otherwise need the memory for this future.
-        let outcome = Box::pin(read.run_cold(shard, misses, deadline)).await;
-        outcome.map_err(|failure| shard.retryable_if_damaged(failure))
+            // Boxed, since each warm read would otherwise need the memory for this future.
+            let outcome = Box::pin(read.run_cold(shard, misses, deadline)).await;
+            outcome.map_err(|failure| shard.retryable_if_damaged(failure))
+        })
     }
 }
 

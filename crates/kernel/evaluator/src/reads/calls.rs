@@ -7,21 +7,19 @@
 //! Runtimes are few, so a call also begins again instead of keeping one while a slow disk reads.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
 
-use cirrus_catalog::CatalogHandle;
 use cirrus_kv::transactions::{Interruption, Isolation};
 use cirrus_kv::{Scheduling, Scope, ShardHead, Transaction, View};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
     CallWithReads, Query, ReadSet, Table, command, query_result, reply,
 };
-use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
 use cirrus_proto::{Failure, OwnedPrincipal};
-use cirrus_quarantine::{Code, Leak, Quarantine};
+use cirrus_quarantine::{Code, Leak};
 use cirrus_replication::{BriefView, ImpatientView, Shard, ShardClock, SnapshotView, is_final};
 use cirrus_storage::{Miss, ShardState};
 use tokio::time::Instant;
@@ -31,28 +29,18 @@ use super::command::ReadRun;
 use super::disk::{CachedRun, Prefetcher};
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
-use crate::calls::{CallControls, CallRunner, RuntimeId};
+use crate::calls::{CallRunner, RuntimeId};
 use crate::context::NodeContext;
-use crate::features::{Attachments, DatabaseEngine};
-use crate::pool::ReadPool;
-use crate::quotas::{Claim, Shares};
+use crate::evaluators::Evaluators;
+use crate::features::DatabaseEngine;
+use crate::quotas::Claim;
 
-/// The inner `Result` is a call's own outcome. The outer error means that the call could not start,
-/// or was aborted by the quarantine.
-type CallRun = Result<Timed<Result<ReadOutcome, Failure>>, Failure>;
-
-/// Runs this node's read-only calls.
-pub(crate) struct ReadCalls {
-    context: NodeContext,
-    controls: Arc<CallControls>,
-    attachments: Arc<Attachments>,
-    pool: ReadPool<Reader>,
-    /// Number of runtimes created so far.
-    made: AtomicU32,
-}
+/// A call's own failure is its answer. An error means that the call could not start, or was aborted
+/// by the quarantine.
+type CallRun = Result<Timed, Failure>;
 
 /// A runtime, and the databases that its calls have opened.
-struct Reader {
+pub(crate) struct Reader {
     runner: CallRunner,
     databases: Option<Box<dyn DatabaseEngine>>,
 }
@@ -62,7 +50,6 @@ impl Reader {
     fn run_job(
         &mut self,
         job: &SnapshotJob,
-        quarantine: &Quarantine,
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let command = &*job.read.command;
@@ -86,7 +73,7 @@ impl Reader {
             )
         };
         let suspect = Claim::of_command(command).suspect(Code::Call(request));
-        call_reply(quarantine.run_with(&suspect, self, call)??)
+        call_reply(job.context.quarantine.run_with(&suspect, self, call)??)
     }
 }
 
@@ -99,34 +86,15 @@ impl Leak for Reader {
     }
 }
 
-impl ReadCalls {
-    pub(crate) fn new(
-        context: NodeContext,
-        controls: Arc<CallControls>,
-        attachments: Arc<Attachments>,
-    ) -> Self {
-        ReadCalls {
-            context,
-            controls,
-            attachments,
-            pool: ReadPool::new("call"),
-            made: AtomicU32::new(0),
-        }
-    }
-
-    /// Drops all runtimes.
-    pub(crate) fn discard_caches(&self) {
-        self.pool.discard_all();
-    }
-
-    /// Runs the call on this node's newest state. Waits for its turn until the deadline.
+impl Evaluators {
+    /// Runs a read-only call on this node's newest state. Waits for its turn until the deadline.
     ///
     /// # Errors
     /// NOT_READ_ONLY if the version to run does not declare the function read-only;
     /// PROCEDURE_SUSPENDED, LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED; DEADLINE_EXCEEDED. The answer
     /// contains the call's own errors, and is deferred if the call has met a lock or needs other
     /// shards. It must then run as a transaction.
-    pub(super) async fn run(
+    pub(super) async fn call(
         &self,
         shard: &Shard,
         request: CallRequest,
@@ -153,25 +121,22 @@ impl ReadCalls {
             time,
             seed,
             has_missed: AtomicBool::new(false),
-            limits: self.context.settings.limits,
             clock: shard.clock().clone(),
-            catalog: self.context.catalog.clone(),
-            shares: self.context.shares.clone(),
-            quarantine: self.context.quarantine.clone(),
+            context: self.context.clone(),
         };
 
         let is_quick = |reader: &Reader| reader.runner.is_quick(&call.request);
         let run_briefly = |reader: &mut Reader| call.run_briefly(reader, shard);
-        if let Some(outcome) = self.pool.run_here(is_quick, run_briefly).flatten() {
+        if let Some(outcome) = self.readers.run_here(is_quick, run_briefly).flatten() {
             return outcome;
         }
 
         // Boxed, since each quick call would otherwise need the memory for this future.
-        Box::pin(self.run_on_pool(shard, Arc::new(call), deadline)).await
+        Box::pin(self.call_on_pool(shard, Arc::new(call), deadline)).await
     }
 
     /// Runs a call on a snapshot and another thread, and again after each prefetch.
-    async fn run_on_pool(&self, shard: &Shard, call: Arc<ReadCall>, deadline: Instant) -> CallRun {
+    async fn call_on_pool(&self, shard: &Shard, call: Arc<ReadCall>, deadline: Instant) -> CallRun {
         let claim = call.claim();
         let payer = claim.user();
         let make = || Ok(self.new_reader());
@@ -183,7 +148,7 @@ impl ReadCalls {
                 Ok(shared.run_impatiently(reader, state))
             };
             let running = self
-                .pool
+                .readers
                 .run_without_snapshot(shard, payer, deadline, make, read);
             let mut misses = match running.await? {
                 CachedRun::Ended(outcome) => return outcome,
@@ -201,23 +166,22 @@ impl ReadCalls {
 
         let call = call.clone();
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| call.run(reader, view, None);
-        self.pool.run(shard, payer, deadline, make, read).await
+        self.readers.run(shard, payer, deadline, make, read).await
     }
 
     /// Runs a call that has been admitted as a query once more, with other shards' data.
-    pub(super) async fn run_job(
+    pub(super) async fn call_on_snapshot(
         &self,
         shard: &Shard,
         user: &[u8],
         job: SnapshotJob,
         deadline: Instant,
     ) -> Result<ReadRun, Failure> {
-        let quarantine = self.context.quarantine.clone();
         let make = || Ok(self.new_reader());
         let read = move |reader: &mut Reader, _: &ShardState| {
-            job.run(|transaction| reader.run_job(&job, &quarantine, transaction))
+            job.run(|transaction| reader.run_job(&job, transaction))
         };
-        self.pool
+        self.readers
             .run_without_snapshot(shard, user, deadline, make, read)
             .await
     }
@@ -225,7 +189,7 @@ impl ReadCalls {
     fn new_reader(&self) -> Reader {
         let runner = CallRunner::for_reads(&self.context, &self.attachments);
         self.controls.register(
-            RuntimeId::Reader(self.made.fetch_add(1, Relaxed)),
+            RuntimeId::Reader(self.reader_count.fetch_add(1, Relaxed)),
             runner.control(),
         );
         let mut features = self.attachments.features.iter();
@@ -244,11 +208,8 @@ struct ReadCall {
     seed: Seed,
     /// Whether a run was dropped for a prefetch. The later ones are not refused for what that cost.
     has_missed: AtomicBool,
-    limits: Limits,
     clock: Arc<ShardClock>,
-    catalog: Arc<CatalogHandle>,
-    shares: Arc<Shares>,
-    quarantine: Arc<Quarantine>,
+    context: Arc<NodeContext>,
 }
 
 impl ReadCall {
@@ -304,7 +265,7 @@ impl ReadCall {
         if self.time == ReadTime::Now {
             head.advance_to(self.clock.now());
         }
-        let shard_slots = self.catalog.slots_of(self.shard_id, &head)?;
+        let shard_slots = self.context.catalog.slots_of(self.shard_id, &head)?;
 
         // A stale read ignores locks, and need not agree with a later leader.
         let is_stale = request.consistency() == ReadConsistency::Stale;
@@ -314,7 +275,8 @@ impl ReadCall {
         }
         let scope = Scope::Keys(&request.key, &request.more_keys);
         let isolation = Isolation::new(view, &head_for_locks, shard_slots, scope);
-        let mut transaction = Transaction::isolated(&isolation, head, &self.limits);
+        let mut transaction =
+            Transaction::isolated(&isolation, head, &self.context.settings.limits);
         transaction.set_seed(Some(self.seed));
         if !is_stale {
             transaction.set_durable_clock(stored_clock_ms);
@@ -328,7 +290,7 @@ impl ReadCall {
         if self.time == ReadTime::Stored || self.has_missed.load(Relaxed) {
             transaction.mark_repeated();
         } else {
-            self.shares.check_debt(claim)?;
+            self.context.shares.check_debt(claim)?;
         }
 
         let reports_reads = self.reports_reads;
@@ -343,8 +305,8 @@ impl ReadCall {
             )
         };
         let suspect = claim.suspect(Code::Call(request));
-        let supervised = || self.quarantine.run_with(&suspect, reader, call);
-        let outcome = self.shares.measure(claim, supervised)?;
+        let supervised = || self.context.quarantine.run_with(&suspect, reader, call);
+        let outcome = self.context.shares.measure(claim, supervised)?;
 
         // The outcome may rest on a read that was given up. But a killed call must not run again.
         if transaction.needs_own_thread() && !outcome.as_ref().is_err_and(Failure::is_kill) {
@@ -385,7 +347,7 @@ fn conclude(
     isolation: &Isolation<'_>,
     transaction: &Transaction<'_>,
     seed: Seed,
-) -> Timed<Result<ReadOutcome, Failure>> {
+) -> Timed {
     // A call that was killed must not run again.
     if transaction.is_discarded() && !answer.as_ref().is_err_and(Failure::is_kill) {
         let missed = match isolation.take_interruption() {

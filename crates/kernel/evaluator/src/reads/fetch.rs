@@ -14,7 +14,7 @@ use cirrus_storage::{Miss, ShardState};
 use tokio::time::Instant;
 
 use super::disk::Prefetcher;
-use super::query::Reader;
+use crate::evaluators::Evaluators;
 use crate::quotas::Claim;
 
 /// A Fetch with more reads than this leaves the runtime's thread.
@@ -31,7 +31,7 @@ enum BriefFetch {
     Long,
 }
 
-impl Reader {
+impl Evaluators {
     /// Reads what a Fetch asks for. That needs no snapshot: if the data changes meanwhile, the
     /// Validate that follows notices it.
     pub(super) async fn fetch(
@@ -41,12 +41,13 @@ impl Reader {
         deadline: Instant,
     ) -> Result<query_result::Kind, Failure> {
         // The node must know of every erasure that the shard has acknowledged.
-        self.rights
+        self.context
+            .rights
             .for_read(shard, ReadConsistency::Linearizable, deadline)
             .await?;
 
         // Both are taken before the values are read, so that neither is newer than those.
-        let ring = self.rights.keys().ring()?;
+        let ring = self.context.rights.keys().ring()?;
         let applied = shard.state().applied_log_id();
 
         let mut data = match self.fetch_briefly(shard, fetch) {
@@ -54,7 +55,7 @@ impl Reader {
             BriefFetch::Long => self.fetch_on_pool(shard, fetch.clone(), deadline).await?,
             BriefFetch::Cold => {
                 let claim = Claim::new(Principal::Cluster, NO_USER);
-                let mut prefetcher = Prefetcher::new(shard, &self.shares, claim, deadline);
+                let mut prefetcher = Prefetcher::new(shard, &self.context.shares, claim, deadline);
                 prefetcher.prefetch(single_keys(fetch)).await?;
                 self.fetch_on_pool(shard, fetch.clone(), deadline).await?
             }
@@ -73,7 +74,7 @@ impl Reader {
         }
 
         let view = BriefView::new(shard.state());
-        let outcome = read(&view, fetch, &self.limits);
+        let outcome = read(&view, fetch, &self.context.settings.limits);
         if !view.missed().is_empty() {
             BriefFetch::Cold
         } else if view.has_given_up() {
@@ -89,7 +90,7 @@ impl Reader {
         fetch: Fetch,
         deadline: Instant,
     ) -> Result<Locked, Failure> {
-        let limits = self.limits;
+        let limits = self.context.settings.limits;
         let work = move |(): &mut (), state: &ShardState| read(&StateView(state), &fetch, &limits);
         self.pool
             .run_without_snapshot(shard, NO_USER, deadline, || Ok(()), work)

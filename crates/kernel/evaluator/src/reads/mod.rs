@@ -23,9 +23,9 @@ mod query;
 mod timed;
 
 pub use self::across_shards::SnapshotRead;
-pub(crate) use self::calls::{ReadCalls, call_reply};
+pub(crate) use self::calls::{Reader, call_reply};
 pub use self::command::{CommandRead, ReadRun, check_rights};
 pub use self::kill_on_drop::KillOnDrop;
 pub use self::outcome::ReadOutcome;
+pub(crate) use self::query::ScanPageCounters;
 pub use self::query::await_consistency;
-pub(crate) use self::query::{Reader, ScanPageCounters};

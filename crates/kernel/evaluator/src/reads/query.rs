@@ -1,7 +1,5 @@
 //! Answers reads of one shard from this node's replica.
 
-use std::sync::Arc;
-
 use cirrus_auth::{Action, Resource, needs};
 use cirrus_catalog::{CATALOG_SHARD, CatalogEvaluator, schedules};
 use cirrus_kv::{
@@ -19,26 +17,13 @@ use metrics::Counter;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::calls::ReadCalls;
 use super::disk::read_on_pool;
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
-use crate::features::{Attachments, StatelessFeatures, not_attached};
-use crate::pool::ReadPool;
-use crate::quotas::{Claim, Shares};
-use crate::rights::Rights;
-
-/// Reads this node's replicas.
-pub(crate) struct Reader {
-    pub(crate) limits: Limits,
-    pub(crate) calls: ReadCalls,
-    pub(crate) attachments: Arc<Attachments>,
-    /// Scans that are not brief, and other reads that may need much processor time.
-    pub(crate) pool: ReadPool<()>,
-    pub(crate) scan_pages: ScanPageCounters,
-    pub(crate) rights: Arc<Rights>,
-    pub(crate) shares: Arc<Shares>,
-}
+use crate::evaluators::Evaluators;
+use crate::features::{StatelessFeatures, not_attached};
+use crate::hot_names;
+use crate::quotas::Claim;
 
 /// Counts the pages of scans, by the kind of thread that has read them.
 pub(crate) struct ScanPageCounters {
@@ -61,19 +46,26 @@ impl ScanPageCounters {
     }
 }
 
-impl Reader {
-    /// Waits until the replica may be read with the requested consistency, and then reads a
-    /// consistent snapshot of it.
-    pub(crate) async fn answer(
+impl Evaluators {
+    /// Answers a query from this node's replica, once the query's consistency allows it.
+    ///
+    /// # Errors
+    /// The query's own errors; NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
+    pub async fn answer(
         &self,
         shard: &Shard,
         query: &Query,
         deadline: Instant,
     ) -> Result<ReadOutcome, Failure> {
+        if self.monitor().is_observed() {
+            hot_names::count_query(self.monitor(), query);
+        }
+
         let claim = Claim::of_query(query);
         let _running = self
+            .context
             .shares
-            .enter(claim, &self.rights.policy(), deadline)
+            .enter(claim, &self.context.rights.policy(), deadline)
             .await?;
         await_consistency(shard, query.consistency(), deadline).await?;
 
@@ -81,10 +73,12 @@ impl Reader {
         let mut client = None;
         if let Principal::Client(caller) = query.principal() {
             let policy = self
+                .context
                 .rights
                 .for_read(shard, query.consistency(), deadline)
                 .await?;
-            self.rights
+            self.context
+                .rights
                 .check_quietly(&policy, caller, |check| needs::of_query(query, check))?;
             client = Some((caller, policy));
         }
@@ -101,7 +95,9 @@ impl Reader {
         if let Ok(ReadOutcome::Done(result)) = &mut answer
             && let Some((caller, policy)) = client
         {
-            self.shares.charge_bytes(claim, result.encoded_len(), false);
+            self.context
+                .shares
+                .charge_bytes(claim, result.encoded_len(), false);
             if let Some(query_result::Kind::Scan(page)) = &mut result.kind {
                 cirrus_kv::filter_page(page, |key| {
                     let decision = policy.decide(caller, Action::Read, &Resource::Key(key));
@@ -155,45 +151,32 @@ impl Reader {
         time: ReadTime,
         seed: &mut Option<Seed>,
         deadline: Instant,
-    ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
+    ) -> Result<Timed, Failure> {
         // Whatever waits for another thread is boxed, since the future of every get would otherwise
         // be as large as its future.
-        match describe_query(query).source {
+        let kind = match describe_query(query).source {
             Source::Procedure(request) if shard.id() != CATALOG_SHARD => {
                 let seed = *seed.get_or_insert_with(Seed::draw);
-                Box::pin(
-                    self.calls
-                        .run(shard, request.clone(), query, time, seed, deadline),
-                )
-                .await
+                return Box::pin(self.call(shard, request.clone(), query, time, seed, deadline))
+                    .await;
             }
             Source::Databases | Source::KeyCounts(_) if shard.id() != CATALOG_SHARD => {
                 let mut features = self.attachments.features.iter();
                 let answer = features.find_map(|feature| feature.answer(shard, query, deadline));
-                let kind = answer.ok_or_else(not_attached)?.await?;
-                Ok(Timed {
-                    answer: Ok(kind.into()),
-                    relies_on_clock: false,
-                })
+                answer.ok_or_else(not_attached)?.await?
             }
-            Source::Fetch(fetch) => {
-                let kind = Box::pin(self.fetch(shard, fetch, deadline)).await?;
-                Ok(Timed {
-                    answer: Ok(kind.into()),
-                    relies_on_clock: false,
-                })
-            }
+            Source::Fetch(fetch) => Box::pin(self.fetch(shard, fetch, deadline)).await?,
             Source::Log(validate) => {
-                let validated = Box::pin(shard.validate(validate)).await?;
-                Ok(Timed {
-                    answer: Ok(query_result::Kind::Validated(validated).into()),
-                    relies_on_clock: false,
-                })
+                query_result::Kind::Validated(Box::pin(shard.validate(validate)).await?)
             }
             Source::State | Source::Procedure(_) | Source::Databases | Source::KeyCounts(_) => {
-                self.read_state(shard, query, time, deadline).await
+                return self.read_state(shard, query, time, deadline).await;
             }
-        }
+        };
+        Ok(Timed {
+            answer: Ok(kind.into()),
+            relies_on_clock: false,
+        })
     }
 
     /// Reads the state on this thread if the read is brief, and everything is in memory. Otherwise,
@@ -204,7 +187,7 @@ impl Reader {
         query: &Query,
         time: ReadTime,
         deadline: Instant,
-    ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
+    ) -> Result<Timed, Failure> {
         // These reads always consider the stored clock, too. With 0, they consider only that clock.
         let now_ms = match time {
             ReadTime::Now => shard.clock().now().now_ms,
@@ -225,8 +208,8 @@ impl Reader {
         if let Some(Kind::Scan(scan)) = &query.kind {
             if !scan.is_long {
                 let view = BriefView::new(shard.state());
-                let read = || read_timed(shard.id(), &view, query, &self.limits);
-                let timed = self.shares.measure(Claim::of_query(query), read);
+                let read = || read_timed(shard.id(), &view, query, &self.context.settings.limits);
+                let timed = self.context.shares.measure(Claim::of_query(query), read);
                 if !view.has_given_up() {
                     self.scan_pages.on_runtime.increment(1);
                     return Ok(timed);
@@ -235,7 +218,7 @@ impl Reader {
             self.scan_pages.on_pool.increment(1);
         } else {
             let view = MemoryView::new(shard.state());
-            let timed = read_timed(shard.id(), &view, query, &self.limits);
+            let timed = read_timed(shard.id(), &view, query, &self.context.settings.limits);
             if !view.needs_disk() {
                 return Ok(timed);
             }
@@ -244,7 +227,7 @@ impl Reader {
         let user = Claim::of_query(query).user();
         let shard_id = shard.id();
         let query = query.clone();
-        let limits = self.limits;
+        let limits = self.context.settings.limits;
 
         // A get needs no snapshot, and taking one slows down the shard's writes.
         if matches!(query.kind, Some(Kind::Get(_))) {
@@ -254,7 +237,7 @@ impl Reader {
         }
 
         let is_scan = matches!(query.kind, Some(Kind::Scan(_) | Kind::ListUsers(_)));
-        let shares = is_scan.then(|| self.shares.clone());
+        let shares = is_scan.then(|| self.context.shares.clone());
         let on_snapshot = move |(): &mut (), view: &SnapshotView<'_>| {
             let read = || read_timed(shard_id, view, &query, &limits);
             Ok(match &shares {
