@@ -31,7 +31,6 @@ use cirrus_quarantine::{Code, Leak, Suspect};
 use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome};
 
 use self::cordons::Cordons;
-use self::participant::Participant;
 use crate::caller_scope::CallerScope;
 use crate::calls::CallRunner;
 use crate::context::NodeContext;
@@ -314,39 +313,6 @@ impl ShardEvaluator {
             )
         })?;
         call_reply(answer)
-    }
-
-    /// Locks users for another shard's transaction, once the features allow that.
-    fn lock(
-        &mut self,
-        request: &pb::Lock,
-        transaction: &mut Transaction<'_>,
-    ) -> Result<reply::Kind, Failure> {
-        for feature in &mut self.features {
-            feature.check_lock(request, transaction)?;
-        }
-        let locked = self.participant().lock(request, transaction)?;
-        Ok(reply::Kind::Locked(locked))
-    }
-
-    fn unlock(&self, request: &pb::Unlock, transaction: &mut Transaction<'_>) -> Outcome {
-        let unlocked = self.participant().unlock(request, transaction)?;
-        let procedure = request
-            .origin
-            .as_ref()
-            .map(|origin| (origin.procedure.clone(), origin.library_version));
-        Ok(Evaluated {
-            procedure,
-            ..evaluated(reply::Kind::Unlocked(unlocked))
-        })
-    }
-
-    fn participant(&self) -> Participant<'_> {
-        Participant {
-            shard_id: self.shard_id,
-            rights: &self.node.rights,
-            stored: &self.node.stored,
-        }
     }
 
     /// Records in the shard's head that its later commands need the catalog up to an index, and

@@ -6,53 +6,55 @@ use cirrus_kv::transactions::participant;
 use cirrus_kv::{Transaction, effect};
 use cirrus_proto::Failure;
 use cirrus_proto::cipher::{is_sealed, no_cipher};
-use cirrus_proto::internal::v1::{Effect, Lock, Locked, Unlock, Unlocked};
+use cirrus_proto::internal::v1::{Effect, Lock, Unlock, Unlocked, reply};
+use cirrus_replication::{Evaluated, Outcome};
 
-use crate::quotas::StoredBytes;
-use crate::rights::Rights;
+use super::{ShardEvaluator, evaluated};
 
-/// A shard that takes part in other shards' transactions.
-pub(super) struct Participant<'e> {
-    pub(super) shard_id: u32,
-    pub(super) rights: &'e Rights,
-    pub(super) stored: &'e StoredBytes,
-}
-
-impl Participant<'_> {
-    /// Locks users for another shard's transaction. The reply has each user's stored bytes, for the
-    /// quota check, and its key generation, which is how often it has been erased.
+impl ShardEvaluator {
+    /// Locks users for another shard's transaction, once the features allow that. The reply has
+    /// each user's stored bytes, for the quota check, and its key generation, which is how often it
+    /// has been erased.
     pub(super) fn lock(
-        &self,
+        &mut self,
         command: &Lock,
         transaction: &mut Transaction<'_>,
-    ) -> Result<Locked, Failure> {
+    ) -> Result<reply::Kind, Failure> {
+        for feature in &mut self.features {
+            feature.check_lock(command, transaction)?;
+        }
+
         // The key ring is taken before the values are read. If a user is erased in between, the
         // transaction's own shard sees an old generation, and begins again.
-        let ring = self.rights.keys().ring()?;
+        let ring = self.node.rights.keys().ring()?;
         let token = rand::random::<u64>().max(1);
         let mut locked = participant::lock(command, token, transaction)?;
 
         for user in &mut locked.users {
-            user.stored_bytes = self.stored.of_user(self.shard_id, &user.name);
+            user.stored_bytes = self.node.stored.of_user(self.shard_id, &user.name);
             user.generation = ring
                 .as_ref()
                 .map_or(0, |ring| ring.generation(ring.leaf(&user.name)));
         }
-        Ok(locked)
+        Ok(reply::Kind::Locked(locked))
     }
 
     /// Releases the locks of another shard's transaction. Applies its writes, if it has committed.
-    pub(super) fn unlock(
-        &self,
-        command: &Unlock,
-        transaction: &mut Transaction<'_>,
-    ) -> Result<Unlocked, Failure> {
-        let ring = self.rights.keys().ring()?;
+    pub(super) fn unlock(&self, command: &Unlock, transaction: &mut Transaction<'_>) -> Outcome {
+        let ring = self.node.rights.keys().ring()?;
         let open = |write: &Effect| unseal(ring.as_deref(), write);
         participant::unlock(command, open, transaction)?;
 
-        Ok(Unlocked {
+        let unlocked = Unlocked {
             clock_ms: transaction.now_ms(),
+        };
+        let procedure = command
+            .origin
+            .as_ref()
+            .map(|origin| (origin.procedure.clone(), origin.library_version));
+        Ok(Evaluated {
+            procedure,
+            ..evaluated(reply::Kind::Unlocked(unlocked))
         })
     }
 }
