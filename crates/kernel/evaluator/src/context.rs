@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use cirrus_catalog::{CatalogHandle, SchemaEngine};
+use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, CatalogSnapshot, SchemaEngine};
+use cirrus_kv::ShardHead;
+use cirrus_proto::Failure;
 use cirrus_proto::limits::Limits;
 use cirrus_quarantine::Quarantine;
 
@@ -86,6 +88,16 @@ impl NodeContext {
             log_book,
             canaries: Arc::default(),
         }
+    }
+
+    /// Returns a catalog that is as new as a shard with this head requires. Blocks while this
+    /// node's replica of it lags.
+    ///
+    /// # Errors
+    /// NOT_READY if that takes too long.
+    #[inline]
+    pub fn required_catalog(&self, head: &ShardHead) -> Result<Arc<CatalogSnapshot>, Failure> {
+        self.catalog.snapshot(head.catalog_index, CATALOG_WAIT)
     }
 
     /// Returns a watcher with which a cache learns that users were erased.

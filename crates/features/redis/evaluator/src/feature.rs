@@ -78,10 +78,7 @@ impl Feature for RedisFeature {
         let Some(Kind::Redis(request)) = &command.kind else {
             return None;
         };
-        let node_id = self.node.settings.node_id;
-        let response = self
-            .large_units
-            .serve(node_id, shard, command, request, deadline);
+        let response = self.large_units.serve(shard, command, request, deadline);
         Some(Box::pin(response.map_ok(reply::Kind::Redis)))
     }
 

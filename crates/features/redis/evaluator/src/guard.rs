@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use cirrus_auth::{Action, Resource};
-use cirrus_evaluator::{CallerScope, Claim, NodeContext, Rights};
+use cirrus_evaluator::{CallerScope, Claim, NodeContext};
 use cirrus_kv::{AnyKey, KeyScope, Transaction};
 use cirrus_proto::internal::v1::{Caller, Command, RedisExecute};
 use cirrus_proto::v1::RedisExecuteResponse;
@@ -28,32 +28,28 @@ pub(crate) fn run(
     transaction: &mut Transaction<'_>,
     mode: RunMode,
 ) -> Result<RedisExecuteResponse, Failure> {
-    guarded(
-        &node.rights,
-        &node.quarantine,
-        command,
-        |scope, supervisor| runner.run_supervised(request, transaction, scope, mode, supervisor),
-    )
+    guarded(node, command, |scope, supervisor| {
+        runner.run_supervised(request, transaction, scope, mode, supervisor)
+    })
 }
 
 /// Gives `work` the caller's rights, and the quarantine for its scripts.
 #[inline]
 pub(crate) fn guarded<T>(
-    rights: &Rights,
-    quarantine: &Quarantine,
+    node: &NodeContext,
     command: &Command,
     work: impl FnOnce(&dyn Scope, &dyn ScriptSupervisor) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let policy = rights.policy();
+    let policy = node.rights.policy();
     let scope: &dyn Scope = match command.principal() {
         Principal::Client(caller) if policy.is_enforced() => {
-            &ScriptScope(CallerScope::new(rights, &policy, caller))
+            &ScriptScope(CallerScope::new(&node.rights, &policy, caller))
         }
         _ => &AnyKey,
     };
 
     let supervisor = Supervisor {
-        quarantine,
+        quarantine: &node.quarantine,
         command,
         abort: Cell::new(None),
     };

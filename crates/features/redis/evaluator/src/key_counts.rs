@@ -13,8 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{Action, Policy, Resource};
-use cirrus_catalog::CatalogHandle;
-use cirrus_evaluator::{Claim, NodeContext, ReadPool, Rights, Shares};
+use cirrus_evaluator::{Claim, NodeContext, ReadPool};
 use cirrus_kv::ShardHead;
 use cirrus_kv::key_counts::{ChangedKeys, Selection, Tally};
 use cirrus_limiter::{Limiter, Permit, Tenant};
@@ -73,9 +72,7 @@ type SharedBaseline = Arc<tokio::sync::Mutex<Option<Baseline>>>;
 
 /// Counts keys in the shards that this node leads.
 pub(crate) struct KeyCounts {
-    catalog: Arc<CatalogHandle>,
-    rights: Arc<Rights>,
-    shares: Arc<Shares>,
+    node: NodeContext,
     /// A scan may take seconds, so it does not use the threads of other reads.
     pool: ReadPool<()>,
     permits: Limiter,
@@ -86,9 +83,7 @@ pub(crate) struct KeyCounts {
 impl KeyCounts {
     pub(crate) fn new(context: &NodeContext) -> KeyCounts {
         KeyCounts {
-            catalog: context.catalog.clone(),
-            rights: context.rights.clone(),
-            shares: context.shares.clone(),
+            node: context.clone(),
             pool: ReadPool::with_size("count of keys", 1),
             permits: Limiter::new("counts of keys", BASELINES_MAX),
             baselines: Mutex::default(),
@@ -106,7 +101,7 @@ impl KeyCounts {
     ) -> Result<KeyCount, Failure> {
         let job = self.job(shard.id(), query, request)?;
         let claim = Claim::of_query(query);
-        if let Some(count) = self.shares.measure(claim, || job.run_briefly()) {
+        if let Some(count) = self.node.shares.measure(claim, || job.run_briefly()) {
             return count;
         }
 
@@ -117,7 +112,7 @@ impl KeyCounts {
         };
 
         // The thread has the lock, so a scan that outlasts its request still serves the next one.
-        let shares = self.shares.clone();
+        let shares = self.node.shares.clone();
         let query = query.clone();
         let run = move |(): &mut (), _: &ShardState| {
             shares.measure(Claim::of_query(&query), || job.run(&mut baseline))
@@ -128,7 +123,7 @@ impl KeyCounts {
     }
 
     fn job(&self, shard_id: u32, query: &Query, request: &CountKeys) -> Result<Job, Failure> {
-        let policy = self.rights.policy();
+        let policy = self.node.rights.policy();
         let caller = match query.principal() {
             // A renewed token has the same rights.
             Principal::Client(caller) if !policy.may_read_everything(caller) => Some(Caller {
@@ -141,9 +136,9 @@ impl KeyCounts {
         let user = Resource::Prefix(&request.prefix).user().unwrap_or_default();
 
         Ok(Job {
-            shard: self.catalog.replica(shard_id)?,
+            shard: self.node.catalog.replica(shard_id)?,
             visibility: Visibility {
-                key_ring_version: self.rights.key_ring_version(),
+                key_ring_version: self.node.rights.key_ring_version(),
                 policy_version: caller.is_some().then_some(policy.stored().version),
             },
             subject: Subject {
@@ -195,7 +190,7 @@ impl KeyCounts {
             return Arc::strong_count(shared) > 1;
         };
 
-        let replica = self.catalog.replica(subject.shard_id);
+        let replica = self.node.catalog.replica(subject.shard_id);
         let still_leads = replica.is_ok_and(|shard| shard.leads() && shard.term() == baseline.term);
         still_leads && baseline.counted.elapsed() < UNUSED_MAX
     }

@@ -82,13 +82,12 @@ impl LargeUnits {
         &self.reply_reader
     }
 
-    /// Serves a request with the route for large units. This node, `node_id`, must lead the shard.
+    /// Serves a request with the route for large units. This node must lead the shard.
     ///
     /// # Errors
     /// Like those of the executor. After OUTCOME_UNKNOWN, the unit may still be running.
     pub(crate) async fn serve(
         self: &Arc<Self>,
-        node_id: u64,
         shard: &Arc<Shard>,
         command: &Arc<Command>,
         request: &RedisExecute,
@@ -109,7 +108,6 @@ impl LargeUnits {
         let unit = Arc::new(Unit {
             activity,
             node: self.clone(),
-            node_id,
             shard: shard.clone(),
             command: command.clone(),
             request: request.clone(),
@@ -132,7 +130,6 @@ impl LargeUnits {
 struct Unit {
     activity: Registration,
     node: Arc<LargeUnits>,
-    node_id: u64,
     shard: Arc<Shard>,
     command: Arc<Command>,
     request: RedisExecute,
@@ -347,7 +344,7 @@ impl Unit {
             let result = self.finish(answer.result, change).await?;
             return Ok(Attempt::Finished(Box::new(result)));
         };
-        part.holder_node_id = self.node_id;
+        part.holder_node_id = self.node.context.settings.node_id;
         let reply_id = part.reply_id;
 
         // The reply is opened before the commit. If this node loses its leadership meanwhile, a
@@ -432,14 +429,9 @@ impl Unit {
 
         let policy_before = context.rights.policy();
         let start = transaction.savepoint();
-        let answer = guarded(
-            &context.rights,
-            &context.quarantine,
-            &self.command,
-            |scope, supervisor| {
-                Runner::default().run_large(&self.request, &mut transaction, scope, supervisor)
-            },
-        );
+        let answer = guarded(context, &self.command, |scope, supervisor| {
+            Runner::default().run_large(&self.request, &mut transaction, scope, supervisor)
+        });
         let relies_on_clock = transaction.relies_on_clock();
         let rights = ReplyRights::new(&policy_before, &reads);
 

@@ -28,16 +28,15 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use cirrus_catalog::releases::{Candidate, shadows};
-use cirrus_catalog::{CATALOG_SHARD, CatalogHandle, Committed};
+use cirrus_catalog::{CATALOG_SHARD, Committed};
 use cirrus_evaluator::{CallObserver, Callee, NodeContext, Rights};
 use cirrus_kv::{Transaction, View};
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::ShadowFindings;
-use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{CallRequest, ReleasePlan, Shadow, ShadowFunctionReport};
-use cirrus_quarantine::Quarantine;
 use cirrus_replication::OwnedSnapshot;
 use cirrus_sql::Schema;
 use cirrus_sql_evaluator::SchemasByDbname;
@@ -54,13 +53,8 @@ const QUEUED_JOBS_MAX: usize = 64;
 
 /// What shadows need of their node.
 struct ShadowContext {
-    node_id: u64,
-    limits: Limits,
-    lua_extensions: cirrus_lua::Extensions,
+    node: NodeContext,
     sql_limits: SqlLimits,
-    catalog: Arc<CatalogHandle>,
-    rights: Arc<Rights>,
-    quarantine: Arc<Quarantine>,
 }
 
 /// This node's part in all shadows.
@@ -96,13 +90,8 @@ impl Shadows {
     /// Creates the observer of a node's calls. It does nothing before [`Self::start`].
     pub fn new(node: &NodeContext, sql_limits: SqlLimits) -> Arc<Self> {
         let context = ShadowContext {
-            node_id: node.settings.node_id,
-            limits: node.settings.limits,
-            lua_extensions: node.settings.lua_extensions,
+            node: node.clone(),
             sql_limits,
-            catalog: node.catalog.clone(),
-            rights: node.rights.clone(),
-            quarantine: node.quarantine.clone(),
         };
         Arc::new(Shadows {
             context: Arc::new(context),
@@ -136,12 +125,12 @@ impl Shadows {
                 functions: Vec::new(),
                 gaps: vec![format!(
                     "node {} has not started comparing calls yet",
-                    self.context.node_id
+                    self.context.node.settings.node_id
                 )],
             };
         };
         ShadowFindings {
-            functions: shadow.tally(&self.context.rights).functions(),
+            functions: shadow.tally(&self.context.node.rights).functions(),
             gaps: shadow.gaps.clone(),
         }
     }
@@ -188,7 +177,7 @@ impl Shadows {
             };
             if let Err(skip) = self.enqueue(capture) {
                 shadow
-                    .tally(&self.context.rights)
+                    .tally(&self.context.node.rights)
                     .add(skip.report(&request.procedure));
             }
         }
@@ -210,7 +199,7 @@ impl Shadows {
                 None => {
                     let mut shadow = LocalShadow::load(&self.context, &stored, catalog, now_ms);
                     if stored.id < first_new_id {
-                        let node_id = self.context.node_id;
+                        let node_id = self.context.node.settings.node_id;
                         shadow.gaps.push(format!(
                             "node {node_id} has lost its earlier findings, or is new"
                         ));
@@ -235,7 +224,7 @@ impl Shadows {
                 shadow.candidate.store(None);
             }
             is_any_running |= shadow.candidate.load().is_some();
-            drop(shadow.tally(&self.context.rights));
+            drop(shadow.tally(&self.context.node.rights));
         }
         self.is_any_running.store(is_any_running, Relaxed);
     }
@@ -257,7 +246,7 @@ impl CallObserver for Shadows {
 
 impl LocalShadow {
     fn load(context: &ShadowContext, stored: &Shadow, catalog: &dyn View, now_ms: u64) -> Self {
-        let node_id = context.node_id;
+        let node_id = context.node.settings.node_id;
         let mut shadow = LocalShadow {
             id: stored.id,
             percent: stored.percent,
@@ -342,7 +331,7 @@ impl Task for Refresh {
     const CADENCE: Cadence = Cadence::every_ms(250);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let catalog = self.shadows.context.catalog.replica(CATALOG_SHARD)?;
+        let catalog = self.shadows.context.node.catalog.replica(CATALOG_SHARD)?;
         let now_ms = catalog.clock().now().now_ms;
 
         let applied_next = catalog.applied_next();

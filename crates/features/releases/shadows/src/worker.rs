@@ -50,7 +50,7 @@ pub(super) async fn run(context: Arc<ShadowContext>, mut jobs: mpsc::Receiver<Jo
         let pause = budget.wait(Instant::now());
         if job.captured_at.elapsed() + pause > JOB_AGE_MAX {
             job.shadow
-                .tally(&context.rights)
+                .tally(&context.node.rights)
                 .add(Skip::Load.report(&job.request.procedure));
             continue;
         }
@@ -73,7 +73,7 @@ async fn process(
     let shadow = job.shadow.clone();
     let procedure = job.request.procedure.clone();
     let key_ring_version = job.key_ring_version;
-    let rights = context.rights.clone();
+    let rights = context.node.rights.clone();
 
     let work = move || {
         // The candidates of two shadows may have the same version numbers.
@@ -90,6 +90,7 @@ async fn process(
         let suspect = Suspect::definition(&code);
         let compare = |runners: &mut Runners| runners.compare(&context, &job);
         let report = match context
+            .node
             .quarantine
             .run_with(&suspect, &mut *runners, compare)
         {
@@ -161,8 +162,9 @@ impl Leak for Runners {
 
 impl Runners {
     fn new(context: &ShadowContext, shadow_id: u64) -> Self {
+        let settings = &context.node.settings;
         let runtime =
-            || Runtime::new(context.limits, context.lua_extensions, 0).with_log(Arc::new(NoLog));
+            || Runtime::new(settings.limits, settings.lua_extensions, 0).with_log(Arc::new(NoLog));
         Runners {
             shadow_id,
             active: runtime(),
@@ -177,7 +179,7 @@ impl Runners {
         job: &Job,
     ) -> Result<ShadowFunctionReport, Skip> {
         let head = job.head()?;
-        let shard_slots = context.catalog.slots_of(job.shard_id, &head)?;
+        let shard_slots = context.node.catalog.slots_of(job.shard_id, &head)?;
         let active_view = job.isolation(&head, shard_slots);
         let candidate_view = job.isolation(&head, shard_slots);
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{Policy, needs};
-use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, CatalogSnapshot, Found};
+use cirrus_catalog::{CATALOG_WAIT, CatalogSnapshot, Found};
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Deferral, Savepoint, Transaction};
@@ -26,12 +26,11 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::callee::{Callee, Origin, not_read_only};
-use super::canaries::Canaries;
 use super::databases::CallDatabases;
 use super::error_groups::FailedCall;
 use super::handler_seeds::HandlerSeeds;
 use super::handlers::CatalogHandlers;
-use super::log_book::{LogBook, RunnerLines};
+use super::log_book::RunnerLines;
 use super::quick_procedures::QuickProcedures;
 use super::read_recorder::ReadRecorder;
 use super::response_size::check_response_size;
@@ -39,8 +38,7 @@ use super::version_counts::RunnerCounts;
 use crate::call_metrics::CallMetrics;
 use crate::context::NodeContext;
 use crate::features::{AttachedDatabases, Attachments, CallObserver};
-use crate::governor::{Governor, is_refusal};
-use crate::rights::Rights;
+use crate::governor::is_refusal;
 
 /// A call that has begun may finish although its library's budget is used up, until the library
 /// owes this many times a call's limit on processor time. That is more than all runs of one call
@@ -54,11 +52,7 @@ pub struct CallRunner {
     shard_id: u32,
     runtime: Runtime,
     lines: Arc<RunnerLines>,
-    log_book: Arc<LogBook>,
-    catalog: Arc<CatalogHandle>,
-    governor: Arc<Governor>,
-    rights: Arc<Rights>,
-    canaries: Arc<Canaries>,
+    node: NodeContext,
     observer: Option<Arc<dyn CallObserver>>,
     metrics: CallMetrics,
     versions: Arc<RunnerCounts>,
@@ -82,11 +76,7 @@ impl CallRunner {
             shard_id,
             runtime,
             lines,
-            log_book: context.log_book.clone(),
-            catalog: context.catalog.clone(),
-            governor: context.governor.clone(),
-            rights: context.rights.clone(),
-            canaries: context.canaries.clone(),
+            node: context.clone(),
             observer: attachments.call_observer.clone(),
             metrics: CallMetrics::new(context.procedures.clone()),
             versions: context.versions.register(),
@@ -200,8 +190,7 @@ impl CallRunner {
     ) -> Result<u64, Failure> {
         // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = timer.call()?;
-        let index = transaction.head().catalog_index;
-        let catalog = self.catalog.snapshot(index, CATALOG_WAIT)?;
+        let catalog = self.node.required_catalog(transaction.head())?;
         let mut callee =
             self.resolve_in(catalog, Origin::Timer(timer), Principal::Cluster, &lookup)?;
         // If the call is killed, whoever has set the timer or sent the message is to blame.
@@ -222,8 +211,7 @@ impl CallRunner {
         timer: &Timer,
         transaction: &Transaction<'_>,
     ) -> Result<Option<u64>, Failure> {
-        let index = transaction.head().catalog_index;
-        let catalog = self.catalog.snapshot(index, CATALOG_WAIT)?;
+        let catalog = self.node.required_catalog(transaction.head())?;
 
         // The attempt itself meets the same failure, and records it.
         let found = ProcedureName::parse(&timer.stored.procedure)
@@ -306,9 +294,9 @@ impl CallRunner {
         // Only the shard's own thread may wait for this node's catalog to catch up.
         let index = transaction.head().catalog_index;
         let catalog = if !transaction.is_thread_shared() {
-            self.catalog.snapshot(index, CATALOG_WAIT)?
+            self.node.catalog.snapshot(index, CATALOG_WAIT)?
         } else {
-            match self.catalog.snapshot(index, Duration::ZERO) {
+            match self.node.catalog.snapshot(index, Duration::ZERO) {
                 Ok(catalog) => catalog,
                 Err(_) => return Err(self.move_to_own_thread(request, transaction)),
             }
@@ -330,7 +318,7 @@ impl CallRunner {
             Some(code) => Found::of_eval(eval_library(&code.source)?, catalog),
         };
 
-        let policy = self.rights.for_call(&found.catalog)?;
+        let policy = self.node.rights.for_call(&found.catalog)?;
         let mut callee = Callee::new(procedure, found, policy, principal, request);
         callee.origin = origin;
 
@@ -361,7 +349,7 @@ impl CallRunner {
         callee: &Callee<'_>,
     ) -> Result<(), Failure> {
         let check = |caller: &Caller| {
-            self.rights.check_quietly(policy, caller, |check| {
+            self.node.rights.check_quietly(policy, caller, |check| {
                 needs::of_call(request, callee.is_read_only(), check)
             })
         };
@@ -452,8 +440,8 @@ impl CallRunner {
             return Err(self.move_to_own_thread(request, transaction));
         }
 
-        let library_scope = callee.library_scope(request, Some(&self.rights));
-        let caller_scope = callee.caller_scope(request, &self.rights);
+        let library_scope = callee.library_scope(request, Some(&self.node.rights));
+        let caller_scope = callee.caller_scope(request, &self.node.rights);
         let call_scope: Option<&dyn CallScope> = match (&caller_scope, &library_scope) {
             (Some(caller_scope), _) => Some(caller_scope),
             (None, Some(library_scope)) => Some(library_scope),
@@ -479,10 +467,13 @@ impl CallRunner {
         let function = callee.procedure.function;
         let called = callee.found.called(function, callee.principal, callee.user);
         let permit = if transaction.is_repeated() {
-            self.governor
-                .begin_with_overdraft(called, overdraft(transaction.limits()), began)?
+            self.node.governor.begin_with_overdraft(
+                called,
+                overdraft(transaction.limits()),
+                began,
+            )?
         } else {
-            self.governor.begin(called, began)?
+            self.node.governor.begin(called, began)?
         };
         if !self.cold_procedures.is_empty()
             && let Err(failure) = self.expect_key(request, transaction)
@@ -604,7 +595,7 @@ impl CallRunner {
             self.versions
                 .record(library, callee.library_version(), outcome.is_err());
             match outcome {
-                Ok(_) => self.canaries.record(callee, None),
+                Ok(_) => self.node.canaries.record(callee, None),
                 Err(failure) => {
                     self.record_failure(request, callee, failure, self.runtime.stack_of_last_call())
                 }
@@ -626,7 +617,7 @@ impl CallRunner {
         if request.dry_run {
             return;
         }
-        self.canaries.record(callee, Some(failure));
+        self.node.canaries.record(callee, Some(failure));
 
         // Clients could make up any number of other names. A timer's handler once existed.
         let function = callee.procedure.function;
@@ -636,7 +627,7 @@ impl CallRunner {
             return;
         }
 
-        self.log_book.record_failure(&FailedCall {
+        self.node.log_book.record_failure(&FailedCall {
             library: callee.procedure.library,
             library_version: callee.library_version(),
             function,

@@ -4,7 +4,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_catalog::{CATALOG_WAIT, user_restores};
+use cirrus_catalog::user_restores;
 use cirrus_kv::tables::{self, UserData, database_keys, may_load};
 use cirrus_kv::{Transaction, archiving, effect, restoring, timers};
 use cirrus_proto::Failure;
@@ -142,8 +142,7 @@ impl ShardEvaluator {
         if !is_job {
             return Ok(());
         }
-        let index = transaction.head().catalog_index;
-        let catalog = self.node.catalog.snapshot(index, CATALOG_WAIT)?;
+        let catalog = self.node.required_catalog(transaction.head())?;
         catalog
             .read(|reads| user_restores::check_attempt(reads, command.restore_id, command.attempt))
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cirrus_catalog::{CATALOG_WAIT, CatalogSnapshot};
+use cirrus_catalog::CatalogSnapshot;
 use cirrus_diagnosis::HandlerRun;
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{self, Next, Tick};
@@ -33,12 +33,11 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
     ) -> Result<Evaluated, Failure> {
         transaction.require_catalog(request.catalog_index);
-        let required = transaction.head().catalog_index;
         let slots = self
             .node
             .catalog
             .slots_of(self.shard_id, transaction.head())?;
-        let catalog = self.node.catalog.snapshot(required, CATALOG_WAIT)?;
+        let catalog = self.node.required_catalog(transaction.head())?;
         let catalog_index = catalog.applied_next.saturating_sub(1);
         let schedule =
             catalog.read(|reads| cirrus_catalog::schedules::find(reads, &request.name))?;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use cirrus_catalog::{CATALOG_WAIT, CatalogSnapshot};
+use cirrus_catalog::CatalogSnapshot;
 use cirrus_encryption::KeyRing;
 use cirrus_evaluator::ShardEvaluator;
 use cirrus_kv::tables::{owner_of, with_user_data};
@@ -30,8 +30,7 @@ impl<'t> ErasedUsers<'t> {
         let Some(ring) = evaluator.node.rights.keys().ring()? else {
             return Ok(None);
         };
-        let index = transaction.head().catalog_index;
-        let catalog = evaluator.node.catalog.snapshot(index, CATALOG_WAIT)?;
+        let catalog = evaluator.node.required_catalog(transaction.head())?;
         if catalog.erasure_times()?.latest_ms < Some(timer.waiting_since_ms()) {
             return Ok(None);
         }

@@ -6,7 +6,7 @@ mod message_batches;
 
 use std::sync::Arc;
 
-use cirrus_catalog::{CATALOG_WAIT, Committed};
+use cirrus_catalog::Committed;
 use cirrus_evaluator::{ShardEvaluator, StatelessFeature, evaluated};
 use cirrus_kv::{Savepoint, Transaction, View, timers};
 use cirrus_proto::Failure;
@@ -72,8 +72,7 @@ fn required_holds(
     evaluator: &ShardEvaluator,
     transaction: &Transaction<'_>,
 ) -> Result<Arc<Holds>, Failure> {
-    let index = transaction.head().catalog_index;
-    let catalog = evaluator.node.catalog.snapshot(index, CATALOG_WAIT)?;
+    let catalog = evaluator.node.required_catalog(transaction.head())?;
     Ok(TimerControls::of(&catalog)?.holds.clone())
 }
 
