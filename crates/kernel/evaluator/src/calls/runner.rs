@@ -16,7 +16,6 @@ use cirrus_lua::{
     check_trigger, eval_library, fit_arguments,
 };
 use cirrus_proto::internal::v1::{Caller, ReadSet};
-use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallEffect, CallRequest, CallResponse, CallStep, DryRun, Schedule};
 use cirrus_proto::{Advice, Failure, Principal, Reason};
@@ -151,8 +150,8 @@ impl CallRunner {
     }
 
     /// Like [`call`](Self::call), but for a schedule's tick, on the shard's own thread. Returns the
-    /// version that ran and the call's outcome. Fails only if the call could not start, or
-    /// because of this node. `catalog` must be the snapshot that has the schedule.
+    /// version that ran and the call's outcome. Fails only if the call could not start. `catalog`
+    /// must be the snapshot that has the schedule.
     pub(crate) fn tick(
         &mut self,
         catalog: Arc<CatalogSnapshot>,
@@ -169,14 +168,7 @@ impl CallRunner {
 
         self.handler_seeds
             .lend(&schedule.name, callee.user, transaction);
-        let answer = self.answer(&request, &callee, transaction, databases);
-
-        let outcome = match answer {
-            Ok(response) => Ok(response),
-            // A lagging catalog or a damaged block is this node's problem, and not the tick's.
-            Err(failure) if !failure.is_node_fault() => Err(failure),
-            Err(failure) => return Err(failure),
-        };
+        let outcome = self.answer(&request, &callee, transaction, databases);
         Ok((callee.library_version(), outcome))
     }
 
@@ -251,10 +243,10 @@ impl CallRunner {
             databases.as_deref_mut(),
         );
         let outcome = match outcome {
-            Ok(outcome) => Ok(outcome),
-            Err(failure) if transaction.is_discarded() => return Err(failure),
-            Err(failure) if is_result_of_dry_run(&failure) => Err(failure),
-            Err(failure) => return Err(failure),
+            Err(failure) if transaction.is_discarded() || !is_result_of_dry_run(&failure) => {
+                return Err(failure);
+            }
+            outcome => outcome,
         };
 
         // A call that fails would write nothing.
@@ -466,15 +458,10 @@ impl CallRunner {
         let began = Instant::now();
         let function = callee.procedure.function;
         let called = callee.found.called(function, callee.principal, callee.user);
-        let permit = if transaction.is_repeated() {
-            self.node.governor.begin_with_overdraft(
-                called,
-                overdraft(transaction.limits()),
-                began,
-            )?
-        } else {
-            self.node.governor.begin(called, began)?
-        };
+        let permit = self
+            .node
+            .governor
+            .begin(called, overdraft(transaction), began)?;
         if !self.cold_procedures.is_empty()
             && let Err(failure) = self.expect_key(request, transaction)
         {
@@ -645,9 +632,15 @@ impl Leak for CallRunner {
     }
 }
 
-/// Returns how much processor time a library may owe before a repeated run is refused, too.
-fn overdraft(limits: &Limits) -> Duration {
-    Duration::from_millis(limits.call_cpu_ms.saturating_mul(OVERDRAFT_CPU_LIMITS))
+/// Returns how much processor time a library may owe before a run is refused. Only a repeated run
+/// gets any.
+#[inline]
+fn overdraft(transaction: &Transaction<'_>) -> Duration {
+    if !transaction.is_repeated() {
+        return Duration::ZERO;
+    }
+    let cpu_ms = transaction.limits().call_cpu_ms;
+    Duration::from_millis(cpu_ms.saturating_mul(OVERDRAFT_CPU_LIMITS))
 }
 
 /// Describes what a dry run has written since the savepoint.

@@ -112,11 +112,12 @@ impl ShardEvaluator {
             Err(refusal) => Err(refusal),
         };
 
-        let (library_version, outcome) = match ticked {
-            Ok(ended) => ended,
-            // The call has not started, so no version has run.
-            Err(failure) if !failure.is_node_fault() => (0, Err(failure)),
-            Err(failure) => return Err(failure),
+        // If the call has not started, no version has run.
+        let (library_version, outcome) = ticked.unwrap_or_else(|failure| (0, Err(failure)));
+        let outcome = match outcome {
+            // A lagging catalog or a damaged block is this node's problem, and not the tick's.
+            Err(failure) if failure.is_node_fault() => return Err(failure),
+            outcome => outcome,
         };
 
         if !transaction.is_discarded() {

@@ -93,22 +93,13 @@ impl Governor {
         Ok(())
     }
 
-    /// Allows a call to run, or refuses it.
+    /// Allows a call to run, or refuses it. If its earlier runs have used up the budget, it may
+    /// still run as long as the library owes less CPU time than `overdraft`.
     ///
     /// # Errors
     /// PROCEDURE_SUSPENDED, LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED.
-    pub(crate) fn begin<'a>(
-        &'a self,
-        called: Called<'a>,
-        now: Instant,
-    ) -> Result<Permit<'a>, Failure> {
-        self.begin_with_overdraft(called, Duration::ZERO, now)
-    }
-
-    /// Like [`Governor::begin`], with the same errors, for a call whose earlier runs may have used
-    /// up the budget. It may run as long as the library owes less CPU time than `overdraft`.
     #[inline]
-    pub(crate) fn begin_with_overdraft<'a>(
+    pub(crate) fn begin<'a>(
         &'a self,
         called: Called<'a>,
         overdraft: Duration,

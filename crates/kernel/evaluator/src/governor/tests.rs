@@ -66,7 +66,7 @@ fn run(
         Some(reason) => Err(Failure::new(reason, "")),
     };
     governor
-        .begin(called, now)?
+        .begin(called, Duration::ZERO, now)?
         .end(&outcome, Duration::ZERO, now);
     Ok(())
 }
@@ -302,8 +302,14 @@ fn a_probe_that_never_ended_makes_way_for_the_next() {
         .unwrap();
     }
     let due = now + Duration::from_secs(10);
-    let permit = governor.begin(called("lib", 1, "f"), due).unwrap();
-    assert!(governor.begin(called("lib", 1, "f"), due).is_err());
+    let permit = governor
+        .begin(called("lib", 1, "f"), Duration::ZERO, due)
+        .unwrap();
+    assert!(
+        governor
+            .begin(called("lib", 1, "f"), Duration::ZERO, due)
+            .is_err()
+    );
     drop(permit);
     // Dropping the permit allows another probe from the real current time on, which is before
     // `due`.
@@ -320,9 +326,12 @@ fn as_many_calls_of_a_library_run_at_once_as_its_limit_says() {
         terms: two,
         ..called("lib", 1, function)
     };
-    let first = governor.begin(limited("f"), now).unwrap();
-    let second = governor.begin(limited("g"), now).unwrap();
-    let refused = governor.begin(limited("f"), now).err().unwrap();
+    let first = governor.begin(limited("f"), Duration::ZERO, now).unwrap();
+    let second = governor.begin(limited("g"), Duration::ZERO, now).unwrap();
+    let refused = governor
+        .begin(limited("f"), Duration::ZERO, now)
+        .err()
+        .unwrap();
     assert_eq!(
         (refused.reason, refused.metadata["limit"].as_str()),
         (Reason::LibraryBusy, "2")
@@ -339,10 +348,10 @@ fn as_many_calls_of_a_library_run_at_once_as_its_limit_says() {
         Duration::ZERO,
         now,
     );
-    let third = governor.begin(limited("g"), now).unwrap();
+    let third = governor.begin(limited("g"), Duration::ZERO, now).unwrap();
     drop(first);
-    let fourth = governor.begin(limited("f"), now).unwrap();
-    assert!(governor.begin(limited("f"), now).is_err());
+    let fourth = governor.begin(limited("f"), Duration::ZERO, now).unwrap();
+    assert!(governor.begin(limited("f"), Duration::ZERO, now).is_err());
     // The limit is removed while calls run, and then set again.
     let none = limits(0, 0, 2);
     let one = limits(1, 0, 3);
@@ -351,12 +360,20 @@ fn as_many_calls_of_a_library_run_at_once_as_its_limit_says() {
         ..called("lib", 1, "f")
     };
     governor
-        .begin(free, now)
+        .begin(free, Duration::ZERO, now)
         .unwrap()
         .end(&Ok(outcome()), Duration::ZERO, now);
-    assert!(governor.begin(Called { terms: one, ..free }, now).is_err());
+    assert!(
+        governor
+            .begin(Called { terms: one, ..free }, Duration::ZERO, now)
+            .is_err()
+    );
     drop((third, fourth));
-    assert!(governor.begin(Called { terms: one, ..free }, now).is_ok());
+    assert!(
+        governor
+            .begin(Called { terms: one, ..free }, Duration::ZERO, now)
+            .is_ok()
+    );
 }
 
 #[test]
@@ -369,19 +386,20 @@ fn a_library_gets_its_share_of_cpu_time_whatever_its_calls_end_with() {
         ..called("lib", 1, function)
     };
     let at = |ms| start + Duration::from_millis(ms);
-    governor.begin(limited("f"), start).unwrap().end(
-        &Ok(outcome()),
-        Duration::from_millis(400),
-        start,
-    );
+    governor
+        .begin(limited("f"), Duration::ZERO, start)
+        .unwrap()
+        .end(&Ok(outcome()), Duration::from_millis(400), start);
     let killed = Err(Failure::new(Reason::CallTimeout, ""));
     governor
-        .begin(limited("g"), start)
+        .begin(limited("g"), Duration::ZERO, start)
         .unwrap()
         .end(&killed, Duration::from_millis(200), start);
     for refused in [
         governor.admit(&limited("h"), start),
-        governor.begin(limited("h"), start).map(drop),
+        governor
+            .begin(limited("h"), Duration::ZERO, start)
+            .map(drop),
     ] {
         let refused = refused.unwrap_err();
         assert_eq!(
@@ -413,17 +431,21 @@ fn the_newest_limits_hold_and_end_with_the_library() {
             ..called("lib", 1, "f")
         }
     };
-    let first = governor.begin(called(old, 5), now).unwrap();
-    assert!(governor.begin(called(old, 5), now).is_err());
-    let second = governor.begin(called(new, 5), now).unwrap();
+    let first = governor.begin(called(old, 5), Duration::ZERO, now).unwrap();
+    assert!(governor.begin(called(old, 5), Duration::ZERO, now).is_err());
+    let second = governor.begin(called(new, 5), Duration::ZERO, now).unwrap();
     drop(second);
     assert!(
-        governor.begin(called(old, 5), now).is_ok(),
+        governor.begin(called(old, 5), Duration::ZERO, now).is_ok(),
         "an older view of the catalog does not bring it back"
     );
     // The library was deleted and uploaded again.
-    let third = governor.begin(called(UNLIMITED, 6), now).unwrap();
-    let fourth = governor.begin(called(UNLIMITED, 6), now).unwrap();
+    let third = governor
+        .begin(called(UNLIMITED, 6), Duration::ZERO, now)
+        .unwrap();
+    let fourth = governor
+        .begin(called(UNLIMITED, 6), Duration::ZERO, now)
+        .unwrap();
     drop((first, third, fourth));
     assert_eq!(
         governor.tracked_count.load(Ordering::Relaxed),
@@ -466,7 +488,7 @@ fn what_is_kept_in_mind_is_bounded() {
         terms: some,
         ..called("limited", 1, "f")
     };
-    let permit = governor.begin(limited, now).unwrap();
+    let permit = governor.begin(limited, Duration::ZERO, now).unwrap();
     assert_eq!(sizes(&governor), (LIBRARIES_MAX + 1, PROCEDURES_MAX));
     // After a long time without kills, there is room again.
     let later = now + Duration::from_secs(600);
@@ -493,17 +515,20 @@ fn a_discarded_run_is_charged_but_does_not_keep_its_call_from_finishing() {
     };
     let run_cpu = Duration::from_millis(400);
     let overdraft = Duration::from_secs(1);
-    governor.begin(limited, now).unwrap().give_up(run_cpu, now);
+    governor
+        .begin(limited, Duration::ZERO, now)
+        .unwrap()
+        .give_up(run_cpu, now);
 
-    let new_call = governor.begin(limited, now).err().unwrap();
+    let new_call = governor.begin(limited, Duration::ZERO, now).err().unwrap();
     assert_eq!(new_call.reason, Reason::LibraryBudgetExceeded);
 
     // The budget had 10 ms. So the library owes 390 ms, then 790 ms, and then too much.
     for _ in 0..2 {
-        let permit = governor.begin_with_overdraft(limited, overdraft, now);
+        let permit = governor.begin(limited, overdraft, now);
         permit.unwrap().give_up(run_cpu, now);
     }
-    let overdrawn = governor.begin_with_overdraft(limited, overdraft, now);
+    let overdrawn = governor.begin(limited, overdraft, now);
     assert_eq!(
         overdrawn.err().unwrap().reason,
         Reason::LibraryBudgetExceeded
