@@ -13,8 +13,8 @@ use tokio::time::Instant;
 /// A bucket for amounts in a unit that the caller chooses.
 #[derive(Debug)]
 pub struct TokenBucket {
-    per_second: f64,
-    size: f64,
+    /// Also the bucket's size.
+    pub(crate) per_second: f64,
     level: f64,
     /// The time up to which `level` includes the growth.
     at: Instant,
@@ -25,7 +25,6 @@ impl TokenBucket {
     pub fn new(per_second: f64, now: Instant) -> Self {
         TokenBucket {
             per_second,
-            size: per_second,
             level: per_second,
             at: now,
         }
@@ -35,8 +34,7 @@ impl TokenBucket {
     pub(crate) fn set_rate(&mut self, per_second: f64, now: Instant) {
         self.grow(now);
         self.per_second = per_second;
-        self.size = per_second;
-        self.level = self.level.min(self.size);
+        self.level = self.level.min(self.per_second);
     }
 
     /// Subtracts an amount that was used.
@@ -74,7 +72,7 @@ impl TokenBucket {
 
     pub(crate) fn is_full(&mut self, now: Instant) -> bool {
         self.grow(now);
-        self.level >= self.size
+        self.level >= self.per_second
     }
 
     /// Adds the growth up to `now`. Ignores a time before the last one, since threads may not
@@ -82,7 +80,7 @@ impl TokenBucket {
     fn grow(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.at);
         self.at = self.at.max(now);
-        self.level = (self.level + passed.as_secs_f64() * self.per_second).min(self.size);
+        self.level = (self.level + passed.as_secs_f64() * self.per_second).min(self.per_second);
     }
 }
 

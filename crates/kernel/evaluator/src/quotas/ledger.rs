@@ -75,13 +75,6 @@ pub(super) struct Rates {
     load_s: f64,
 }
 
-/// What is left of one of a user's quotas.
-pub(super) struct Allowance {
-    /// The rate with which the bucket was created. It shows whether the quota has changed since.
-    pub(super) per_second: f64,
-    pub(super) bucket: TokenBucket,
-}
-
 /// What a user must wait for its account's debt.
 pub(super) struct UserDebt {
     pub(super) wait: Duration,
@@ -104,7 +97,7 @@ pub(super) struct Tenant {
     pub(super) waiting: usize,
     pub(super) queue: Option<Arc<tokio::sync::Mutex<()>>>,
     /// By the kind of quota: what is left of it, or `None` if there is no such quota.
-    pub(super) allowances: [Option<Allowance>; 3],
+    pub(super) allowances: [Option<TokenBucket>; 3],
     /// As of `seen`.
     pub(super) sums: Rates,
     seen: Instant,
@@ -151,8 +144,14 @@ impl Tenant {
     /// Counts processor time, also towards the tenant's quota.
     pub(super) fn use_cpu(&mut self, time: Duration, now: Instant) {
         self.sums.cpu_s += time.as_secs_f64();
-        if let Some(cpu) = &mut self.allowances[CPU] {
-            cpu.bucket.take(time.as_secs_f64(), now);
+        self.use_allowance(CPU, time.as_secs_f64(), now);
+    }
+
+    /// Counts an amount towards one kind of quota, if the tenant has it.
+    #[inline]
+    pub(super) fn use_allowance(&mut self, kind: usize, amount: f64, now: Instant) {
+        if let Some(allowance) = &mut self.allowances[kind] {
+            allowance.take(amount, now);
         }
     }
 
@@ -169,7 +168,7 @@ impl Tenant {
         }
 
         let mut allowances = self.allowances.iter_mut().flatten();
-        allowances.any(|allowance| !allowance.bucket.is_full(now))
+        allowances.any(|allowance| !allowance.is_full(now))
     }
 
     /// Whether the tenant has any debt at this time, even one within its credit.

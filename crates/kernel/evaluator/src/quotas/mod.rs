@@ -247,18 +247,8 @@ impl Shares {
         let now = Instant::now();
         let mut ledger = self.ledgers.lock_one(TenantKey::of_user(user));
         let tenant = ledger.tenant(user, claim.user, now);
-        let limit = QuotaLimit::of_requests(quota);
-        limit.update_allowance(&mut tenant.allowances[PARSED_REQUESTS], now);
-        let Some(allowance) = &mut tenant.allowances[PARSED_REQUESTS] else {
-            return Ok(());
-        };
-
-        let wait = allowance.bucket.wait(now);
-        if !wait.is_zero() {
-            tenant.sums.refused += 1.0;
-            return Err(limit.refusal(claim.user).retry_after(wait));
-        }
-        allowance.bucket.take(1.0, now);
+        QuotaLimit::of_requests(quota).check(tenant, PARSED_REQUESTS, claim.user, now)?;
+        tenant.use_allowance(PARSED_REQUESTS, 1.0, now);
         Ok(())
     }
 
@@ -329,7 +319,7 @@ impl Shares {
             && let Some(requests) = &mut tenant.allowances[REQUESTS]
         {
             // Taking a negative amount gives the request back.
-            requests.bucket.take(-1.0, Instant::now());
+            requests.take(-1.0, Instant::now());
         }
     }
 
@@ -409,7 +399,7 @@ impl Shares {
             && let Some(tenant) = ledgers[USERS].tenants.get_mut(&user)
             && let Some(cpu) = &mut tenant.allowances[CPU]
         {
-            for_quota = cpu.bucket.wait(now);
+            for_quota = cpu.wait(now);
         }
 
         for_share.max(for_quota)

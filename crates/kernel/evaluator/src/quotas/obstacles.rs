@@ -4,9 +4,9 @@ use cirrus_proto::v1::Quota;
 use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
 
-use super::ledger::{Allowance, Tenant};
+use super::ledger::Tenant;
 use super::partitions::Ledgers;
-use super::{CALLERS, Claim, Ids, Obstacle, REQUESTS, TenantKey, USERS, tenants};
+use super::{CALLERS, CPU, Claim, Ids, Obstacle, REQUESTS, TenantKey, USERS, tenants};
 use crate::token_bucket::TokenBucket;
 
 /// Returns the longest debt that a request must wait for, if there is one.
@@ -62,37 +62,22 @@ pub(super) fn take_from_quota(
     quota: &Quota,
     now: Instant,
 ) -> Result<(), Failure> {
-    let limits = [
-        QuotaLimit::of_requests(quota),
-        QuotaLimit {
-            name: "cpu_percent",
-            value: quota.cpu_percent,
-            tokens_per_unit: 0.01,
-        },
-    ];
-    for (allowance, limit) in tenant.allowances.iter_mut().zip(&limits) {
-        limit.update_allowance(allowance, now);
-        let Some(allowance) = allowance else {
-            continue;
-        };
-
-        let wait = allowance.bucket.wait(now);
-        if !wait.is_zero() {
-            tenant.sums.refused += 1.0;
-            return Err(limit.refusal(user).retry_after(wait));
-        }
-    }
+    let cpu_limit = QuotaLimit {
+        name: "cpu_percent",
+        value: quota.cpu_percent,
+        tokens_per_unit: 0.01,
+    };
+    QuotaLimit::of_requests(quota).check(tenant, REQUESTS, user, now)?;
+    cpu_limit.check(tenant, CPU, user, now)?;
 
     // Processor time is taken later, once it is known.
-    if let Some(requests) = &mut tenant.allowances[REQUESTS] {
-        requests.bucket.take(1.0, now);
-    }
+    tenant.use_allowance(REQUESTS, 1.0, now);
     Ok(())
 }
 
 /// One of the rates that a user's quota limits.
 pub(super) struct QuotaLimit {
-    pub(super) name: &'static str,
+    name: &'static str,
     /// 0: no limit.
     value: u32,
     /// Converts `value` to what the bucket gains per second: requests, or seconds of processor
@@ -109,22 +94,34 @@ impl QuotaLimit {
         }
     }
 
-    /// Makes an allowance agree with this limit. A new or changed limit begins with a full bucket.
-    pub(super) fn update_allowance(&self, allowance: &mut Option<Allowance>, now: Instant) {
+    /// Makes a user's allowance of this kind agree with the limit, and fails if it is used up. A
+    /// new or changed limit begins with a full bucket.
+    pub(super) fn check(
+        &self,
+        tenant: &mut Tenant,
+        kind: usize,
+        user: &[u8],
+        now: Instant,
+    ) -> Result<(), Failure> {
+        let allowance = &mut tenant.allowances[kind];
         if self.value == 0 {
             *allowance = None;
-            return;
+            return Ok(());
         }
 
         let per_second = f64::from(self.value) * self.tokens_per_unit;
-        let is_current = matches!(allowance, Some(known) if known.per_second == per_second);
-        if !is_current {
-            let bucket = TokenBucket::new(per_second, now);
-            *allowance = Some(Allowance { per_second, bucket });
+        allowance.take_if(|bucket| bucket.per_second != per_second);
+        let bucket = allowance.get_or_insert_with(|| TokenBucket::new(per_second, now));
+
+        let wait = bucket.wait(now);
+        if wait.is_zero() {
+            return Ok(());
         }
+        tenant.sums.refused += 1.0;
+        Err(self.refusal(user).retry_after(wait))
     }
 
-    pub(super) fn refusal(&self, user: &[u8]) -> Failure {
+    fn refusal(&self, user: &[u8]) -> Failure {
         let text = format!(
             "user {} has used up its quota of {} {}; slow down, or ask an administrator to raise \
              the quota",
