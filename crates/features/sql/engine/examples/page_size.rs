@@ -97,7 +97,7 @@ fn main() {
             .databases
             .describe(&shard.memory.view, &shard.id)
             .unwrap();
-        let full = described.info.stored_bytes;
+        let full = described.info.unwrap().stored_bytes;
         let keys = shard.memory.view.count(Table::Objects);
 
         // Take the best of several rounds, since other processes can slow down a round.

@@ -88,9 +88,7 @@ pub use copy::{Described, PendingChange, PrivateCopy, TemporaryTables};
 pub use databases::{Databases, Executed};
 pub use limits::memory::allocated_bytes;
 pub use limits::spent::Spent;
-pub use listing::{
-    DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list,
-};
+pub use listing::{ListFilter, ListPage, list};
 pub use migration_folder::{FolderFiles, FolderRole, MigrationFolder, plain_migration};
 pub use one_shot::{OneShotOutcome, allows_one_shot};
 pub use pool::{ConnectionPool, IdleConnection, Opening, PoolUsage, Visibility};

@@ -7,7 +7,10 @@ use cirrus_kv::View;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::SlotRange;
+use cirrus_proto::v1::{
+    SlotRange, SqlDatabase, SqlDatabaseInfo, SqlDescribeResponse, SqlSchemaObject,
+    SqlUpgradeFailure,
+};
 
 use crate::sqlite::running::Committed;
 use crate::statement::Cell;
@@ -18,64 +21,6 @@ use crate::{DatabaseId, Databases, Request, Statement, is_live};
 /// Maximum number of databases that are examined for one page of a list, whether or not they match
 /// the filter.
 const ENTRIES_EXAMINED_MAX: usize = 20_000;
-
-/// Information about a database, from its entry in `TABLE_OBJECTS`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DatabaseInfo {
-    /// The database.
-    pub id: DatabaseId,
-    /// Size of the database file in an export, in bytes.
-    pub bytes: u64,
-    /// Size of its pages in the shard's state before compression, in bytes.
-    pub stored_bytes: u64,
-    /// When it was created, in Unix milliseconds.
-    pub created_at_ms: u64,
-    /// When it last changed, in Unix milliseconds.
-    pub changed_at_ms: u64,
-    /// The database's schema version; 0 if it has none.
-    pub schema_version: u64,
-    /// The number of the last migration that the database has had.
-    pub migration: u64,
-    /// The last failed upgrade. It is removed when an upgrade succeeds.
-    pub upgrade_failure: Option<UpgradeFailure>,
-    /// Whether the database is being imported or removed.
-    pub busy: bool,
-}
-
-/// The reason why a database does not have its schema's version.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UpgradeFailure {
-    /// The version to which the database should have been upgraded.
-    pub schema_version: u64,
-    /// The failed step, such as "migration 3" or "column addrbook.phone".
-    pub step: String,
-    /// SQLite's message.
-    pub message: String,
-    /// When the upgrade failed, in Unix milliseconds.
-    pub failed_at_ms: u64,
-}
-
-/// A database's tables, indexes, views and triggers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Description {
-    /// The database's name, size, times and versions.
-    pub info: DatabaseInfo,
-    /// Its tables, indexes, views and triggers, in the order of their creation.
-    pub objects: Vec<SchemaObject>,
-}
-
-/// One object of a database's schema.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SchemaObject {
-    /// "table", "index", "view" or "trigger".
-    pub kind: String,
-    /// Its name.
-    pub name: String,
-    /// The table or view to which it belongs.
-    pub table: String,
-    /// The statement that creates it. Empty for an index that belongs to a constraint.
-    pub sql: String,
-}
 
 /// Selects the databases to list.
 #[derive(Clone, Debug, Default)]
@@ -91,11 +36,11 @@ pub struct ListFilter {
 }
 
 /// A page of a list.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ListPage {
     /// The databases, sorted by dbfile, user and dbname. The list may be empty even if there is a
     /// next page.
-    pub databases: Vec<DatabaseInfo>,
+    pub databases: Vec<SqlDatabaseInfo>,
     /// The next page begins after this database. `None`: this is the last page.
     pub next: Option<DatabaseId>,
 }
@@ -173,28 +118,39 @@ fn add_if_matching(
     Ok(id)
 }
 
-fn info(id: DatabaseId, entry: &StoredDatabase) -> DatabaseInfo {
-    DatabaseInfo {
-        id,
-        bytes: size_bytes(entry) as u64,
+fn info(id: DatabaseId, entry: &StoredDatabase) -> SqlDatabaseInfo {
+    SqlDatabaseInfo {
+        database: Some(SqlDatabase {
+            dbfile: id.dbfile,
+            user: id.user,
+            dbname: id.dbname,
+        }),
+        size_bytes: size_bytes(entry) as u64,
         stored_bytes: entry.stored_bytes,
         created_at_ms: entry.created_at_ms,
         changed_at_ms: entry.changed_at_ms,
         schema_version: entry.schema_version,
         migration: entry.migration,
-        upgrade_failure: entry.schema_failure.as_ref().map(|failure| UpgradeFailure {
-            schema_version: failure.schema_version,
-            step: failure.step.clone(),
-            message: failure.message.clone(),
-            failed_at_ms: failure.failed_at_ms,
-        }),
+        upgrade_failure: entry
+            .schema_failure
+            .as_ref()
+            .map(|failure| SqlUpgradeFailure {
+                schema_version: failure.schema_version,
+                step: failure.step.clone(),
+                message: failure.message.clone(),
+                failed_at_ms: failure.failed_at_ms,
+            }),
         busy: !is_live(entry),
     }
 }
 
 impl Databases {
     /// Returns a database's tables, indexes, views and triggers. Fails with `DATABASE_NOT_FOUND`.
-    pub fn describe(&mut self, view: &dyn View, id: &DatabaseId) -> Result<Description, Failure> {
+    pub fn describe(
+        &mut self,
+        view: &dyn View,
+        id: &DatabaseId,
+    ) -> Result<SqlDescribeResponse, Failure> {
         id.check(self.limits())?;
         let entry = live_entry(&Committed(view), id)?.ok_or_else(|| not_found(id))?;
 
@@ -205,21 +161,21 @@ impl Databases {
         let mut results = self.query(view, entry.changed_at_ms, Request::new(id, &statements))?;
         let rows = results.swap_remove(0).rows;
 
-        Ok(Description {
-            info: info(id.clone(), &entry),
+        Ok(SqlDescribeResponse {
+            info: Some(info(id.clone(), &entry)),
             objects: rows.into_iter().filter_map(schema_object).collect(),
         })
     }
 }
 
 /// Converts a row of the query in [`Databases::describe`].
-fn schema_object(row: Vec<Cell>) -> Option<SchemaObject> {
+fn schema_object(row: Vec<Cell>) -> Option<SqlSchemaObject> {
     let text = |cell: Cell| match cell {
         Cell::Text(text) => text,
         _ => String::new(),
     };
     let [kind, name, table, sql] = row.try_into().ok()?;
-    Some(SchemaObject {
+    Some(SqlSchemaObject {
         kind: text(kind),
         name: text(name),
         table: text(table),

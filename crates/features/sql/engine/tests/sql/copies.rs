@@ -79,8 +79,9 @@ fn a_dropped_table_takes_no_space_and_vacuum_removes_its_pages() {
             .databases
             .describe(&shard.memory.view, &book())
             .unwrap()
-            .info;
-        assert!(info.stored_bytes < info.bytes / 50, "{info:?}");
+            .info
+            .unwrap();
+        assert!(info.stored_bytes < info.size_bytes / 50, "{info:?}");
         let vacuumed = prepare(&mut shard, "VACUUM", write_set_bytes);
         commit(&mut shard, &vacuumed).unwrap();
         shard

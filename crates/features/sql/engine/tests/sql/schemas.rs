@@ -91,6 +91,7 @@ fn a_database_has_its_schema_from_its_first_request_on() {
             .describe(&shard.memory.view, &book())
             .unwrap()
             .info
+            .unwrap()
             .schema_version,
         3
     );
@@ -462,7 +463,8 @@ fn a_failed_upgrade_fails_the_request_and_leaves_the_database_as_it_was() {
         .databases
         .describe(&shard.memory.view, &book())
         .unwrap()
-        .info;
+        .info
+        .unwrap();
     assert_eq!((info.schema_version, info.upgrade_failure), (3, None));
 }
 

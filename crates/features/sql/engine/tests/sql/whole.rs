@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 
 use cirrus_proto::Reason;
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::SqlDatabaseInfo;
 use cirrus_sql::{Cell, DatabaseId, Import, ListFilter, Removal, Request, Statement, export, list};
 use rusqlite::Connection;
 
@@ -57,6 +58,11 @@ pub(crate) fn imported(shard: &mut Shard, id: &DatabaseId, file: &[u8], part_byt
     }
 }
 
+fn id_of(info: &SqlDatabaseInfo) -> DatabaseId {
+    let database = info.database.clone().unwrap();
+    DatabaseId::new(database.dbfile, database.user, database.dbname)
+}
+
 fn removed(shard: &mut Shard, id: &DatabaseId) -> Removal {
     shard
         .commit(|databases, transaction| databases.remove(transaction, id))
@@ -90,7 +96,7 @@ fn databases_are_listed_by_what_they_are_of_and_in_pages() {
             )
             .unwrap();
             assert!(page.databases.len() <= count_max);
-            found.extend(page.databases.into_iter().map(|info| info.id));
+            found.extend(page.databases.iter().map(id_of));
             match page.next {
                 Some(next) => after = Some(next),
                 None => return found,
@@ -132,7 +138,7 @@ fn databases_are_listed_by_what_they_are_of_and_in_pages() {
     let info = &page.databases[0];
     assert_eq!(
         (
-            info.bytes,
+            info.size_bytes,
             info.created_at_ms,
             info.changed_at_ms,
             info.busy
@@ -159,14 +165,12 @@ fn a_description_tells_size_and_schema() {
         .databases
         .describe(&shard.memory.view, &book())
         .unwrap();
-    assert_eq!(
-        (described.info.created_at_ms, described.info.changed_at_ms),
-        (1000, 2000)
-    );
+    let info = described.info.as_ref().unwrap();
+    assert_eq!((info.created_at_ms, info.changed_at_ms), (1000, 2000));
     let Cell::Integer(pages) = shard.query(&book(), "PRAGMA page_count").unwrap().rows[0][0] else {
         panic!()
     };
-    assert_eq!(described.info.bytes, pages as u64 * 1024);
+    assert_eq!(info.size_bytes, pages as u64 * 1024);
     let objects: Vec<_> = described
         .objects
         .iter()
@@ -270,7 +274,11 @@ fn a_database_too_large_for_one_write_set_is_removed_in_steps() {
             &SqlLimits::DEFAULT,
         )
         .unwrap();
-        assert!(page.databases.iter().any(|info| info.id == id && info.busy));
+        assert!(
+            page.databases
+                .iter()
+                .any(|info| id_of(info) == id && info.busy)
+        );
     }
     assert!(steps > 1, "{steps}");
     assert_eq!(shard.stored_keys(), 3, "only the other database's");

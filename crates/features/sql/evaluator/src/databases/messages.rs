@@ -1,14 +1,11 @@
 //! Converts between protobuf messages and `cirrus-sql`'s types.
 
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::v1::{
-    SqlCell, SqlColumn, SqlDatabase, SqlDatabaseInfo, SqlDescribeResponse, SqlNull, SqlResult,
-    SqlRow, SqlSchemaObject, SqlStatement, SqlUpgradeFailure, sql_cell,
+    SqlCell, SqlColumn, SqlDatabase, SqlNull, SqlResult, SqlRow, SqlStatement, sql_cell,
 };
-use cirrus_proto::{Failure, internal::v1 as pb};
-use cirrus_sql::{
-    Cell, Column, DatabaseId, DatabaseInfo, Description, ImportPart, Parameters, ResultSet,
-    Statement,
-};
+use cirrus_sql::{Cell, Column, DatabaseId, ImportPart, Parameters, ResultSet, Statement};
 
 /// Returns the database that a message names.
 pub fn database_id(database: &SqlDatabase) -> DatabaseId {
@@ -139,38 +136,6 @@ fn column(message: SqlColumn) -> Column {
     Column {
         name: message.name,
         declared_type: has_type.then_some(message.declared_type),
-    }
-}
-
-pub(crate) fn info_message(info: DatabaseInfo) -> SqlDatabaseInfo {
-    SqlDatabaseInfo {
-        database: Some(database_message(&info.id)),
-        size_bytes: info.bytes,
-        stored_bytes: info.stored_bytes,
-        created_at_ms: info.created_at_ms,
-        changed_at_ms: info.changed_at_ms,
-        schema_version: info.schema_version,
-        upgrade_failure: info.upgrade_failure.map(|failure| SqlUpgradeFailure {
-            schema_version: failure.schema_version,
-            step: failure.step,
-            message: failure.message,
-            failed_at_ms: failure.failed_at_ms,
-        }),
-        busy: info.busy,
-        migration: info.migration,
-    }
-}
-
-pub(crate) fn description_message(description: Description) -> SqlDescribeResponse {
-    let object = |object: cirrus_sql::SchemaObject| SqlSchemaObject {
-        kind: object.kind,
-        name: object.name,
-        table: object.table,
-        sql: object.sql,
-    };
-    SqlDescribeResponse {
-        info: Some(info_message(description.info)),
-        objects: description.objects.into_iter().map(object).collect(),
     }
 }
 

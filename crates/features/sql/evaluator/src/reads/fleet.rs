@@ -13,7 +13,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlQueryAllRequest, SqlUpgradeTrial};
 use cirrus_replication::{OwnedSnapshot, Shard};
-use cirrus_sql::{DatabaseInfo, Databases, ListFilter, PrivateCopy, Request, Schema};
+use cirrus_sql::{DatabaseId, Databases, ListFilter, PrivateCopy, Request, Schema};
 use cirrus_storage::ShardState;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -84,8 +84,9 @@ fn query_range(
     })?;
     let began = Instant::now();
     let mut bytes = 0;
-    for info in &listed.databases {
-        let id = &info.id;
+    for info in listed.databases {
+        let database = info.database.unwrap_or_default();
+        let id = &DatabaseId::new(database.dbfile, database.user, database.dbname);
         let query = Request {
             schema,
             killed,
@@ -100,7 +101,8 @@ fn query_range(
         let schema_version = if request.mixed_versions {
             0
         } else {
-            version_after_upgrade(info, schema)
+            // A database that a rollout has reached is ahead of the schema that requests use.
+            info.schema_version.max(schema.map_or(0, Schema::version))
         };
         let of_user = SqlUserResult {
             user: id.user.clone(),
@@ -118,12 +120,6 @@ fn query_range(
         }
     }
     Ok(answer)
-}
-
-/// Returns the version at which a query reads a database whose upgrade succeeds. A database that a
-/// rollout has reached is ahead of the schema that requests use.
-fn version_after_upgrade(info: &DatabaseInfo, schema: Option<&Schema>) -> u64 {
-    info.schema_version.max(schema.map_or(0, Schema::version))
 }
 
 /// Fails a whole page if one of its databases has met a damaged block that another replica may
@@ -179,7 +175,7 @@ mod tests {
     use cirrus_kv::MemoryShard;
     use cirrus_proto::Reason;
     use cirrus_proto::v1::SqlStatement;
-    use cirrus_sql::{DatabaseId, ImportPart};
+    use cirrus_sql::ImportPart;
 
     use super::*;
 

@@ -29,9 +29,7 @@ use cirrus_sql::{Databases, ListFilter, Request, Staging};
 use tokio::time::Instant;
 
 pub(crate) use self::streams::QueryStream;
-use crate::databases::messages::{
-    database_id, database_message, description_message, info_message, results, statements,
-};
+use crate::databases::messages::{database_id, database_message, results, statements};
 use crate::databases::metrics::{RequestKind, SqlMeters};
 use crate::databases::{SharedPool, schema_of};
 use crate::transactions::LargeChanges;
@@ -340,9 +338,8 @@ fn answer(
         }
         query::Kind::SqlDescribe(request) => {
             let id = database_id(named_database(request.database.as_ref())?);
-            Ok(query_result::Kind::SqlDescribe(Box::new(
-                description_message(databases.describe(view, &id)?),
-            )))
+            let description = databases.describe(view, &id)?;
+            Ok(query_result::Kind::SqlDescribe(Box::new(description)))
         }
         query::Kind::SqlList(request) => Ok(query_result::Kind::SqlList(list(
             view,
@@ -387,7 +384,7 @@ fn list(
         limits,
     )?;
     Ok(SqlShardListResult {
-        databases: page.databases.into_iter().map(info_message).collect(),
+        databases: page.databases,
         next_after: page.next.as_ref().map(database_message),
     })
 }
