@@ -14,24 +14,22 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse};
 use cirrus_replication::Shard;
+use cirrus_sql::Visibility;
 use cirrus_sql::text::is_query;
-use cirrus_sql::{ConnectionPool, Visibility};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::databases::{self, Schemas, SharedPool, SqlCommands};
+use crate::context::SqlContext;
+use crate::databases::{self, Schemas, SqlCommands};
 use crate::reads::{QueryStream, SqlReads};
 use crate::shard::ShardSql;
-use crate::transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
+use crate::transactions::{Gate, SqlConnections};
 
 /// The databases on a node.
 pub struct SqlFeature {
-    node: NodeContext,
-    limits: SqlLimits,
-    pool: Arc<ConnectionPool>,
+    context: Arc<SqlContext>,
     erasure_ended: Arc<Notify>,
     reads: SqlReads,
-    large_changes: Arc<LargeChanges>,
     connections: Arc<SqlConnections>,
 }
 
@@ -46,32 +44,24 @@ impl SqlFeature {
         cirrus_sql::Databases::new(limits)?;
         databases::describe();
 
-        let pool = Arc::new(ConnectionPool::new(&limits));
-        let large_changes = LargeChanges::new(CopyContext::new(limits, node, pool.clone()));
-        let readers_pool = SharedPool {
-            pool: pool.clone(),
-            visibility: Visibility::Snapshot,
-        };
+        let context = SqlContext::new(node, limits);
         Ok(Arc::new(SqlFeature {
-            node: node.clone(),
-            limits,
-            pool,
             erasure_ended: Arc::default(),
-            reads: SqlReads::new(limits, node, readers_pool, large_changes.clone()),
-            connections: SqlConnections::new(&large_changes),
-            large_changes,
+            reads: SqlReads::new(&context),
+            connections: SqlConnections::new(&context),
+            context,
         }))
     }
 
     /// Returns the limits on databases, and on requests to them.
     pub fn limits(&self) -> &SqlLimits {
-        &self.limits
+        &self.context.limits
     }
 
     /// After each erasure, closes the open databases and the erased users' connections, which
     /// may hold their data unencrypted. Never returns.
     pub async fn forget_erased_users(self: Arc<Self>) {
-        let mut erasures = self.node.erasures();
+        let mut erasures = self.context.node.erasures();
         let at_each_start = async {
             loop {
                 erasures.changed().await;
@@ -102,17 +92,14 @@ impl SqlFeature {
         killed: &AtomicBool,
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        let monitor = self.node.quarantine.monitor();
+        let monitor = self.context.node.quarantine.monitor();
         if monitor.is_observed() {
             let scope = cirrus_kv::Scope::Database(request.database.as_ref());
             hot_names::count(monitor, scope, Access::Read);
         }
 
         let stream = QueryStream {
-            catalog: &self.node.catalog,
-            limits: &self.limits,
-            pool: &self.shared_pool(Visibility::Snapshot),
-            large_changes: &self.large_changes,
+            context: &self.context,
             shard,
             caller,
             request,
@@ -121,24 +108,21 @@ impl SqlFeature {
         stream.run(visit)
     }
 
-    fn shared_pool(&self, visibility: Visibility) -> SharedPool {
-        SharedPool {
-            pool: self.pool.clone(),
-            visibility,
-        }
-    }
-
     fn new_databases(&self, visibility: Visibility) -> SqlCommands {
-        let schemas = Schemas::Catalog(self.node.catalog.clone());
-        SqlCommands::new(self.shared_pool(visibility), self.limits, schemas)
+        let schemas = Schemas::Catalog(self.context.node.catalog.clone());
+        SqlCommands::new(
+            self.context.shared_pool(visibility),
+            self.context.limits,
+            schemas,
+        )
     }
 }
 
 impl Feature for SqlFeature {
     fn for_shard(&self, shard_id: u32) -> Box<dyn ShardFeature> {
-        let gate = Gate::new(shard_id, &self.large_changes, &self.node);
+        let gate = Gate::new(shard_id, &self.context);
         Box::new(ShardSql {
-            node: self.node.clone(),
+            node: self.context.node.clone(),
             sql: self.new_databases(Visibility::Newest).with_gate(gate),
             erasure_ended: self.erasure_ended.clone(),
         })
@@ -173,8 +157,15 @@ impl Feature for SqlFeature {
         deadline: Instant,
     ) -> Option<Answer<'a, reply::Kind>> {
         match command.kind.as_ref()? {
-            Kind::SqlRun(_) | Kind::SqlOneShotBatch(_) => {
-                Some(self.connections.run(shard, command, deadline))
+            Kind::SqlRun(request) => {
+                let answer = self
+                    .connections
+                    .run_request(shard, command, request, deadline);
+                Some(Box::pin(answer))
+            }
+            Kind::SqlOneShotBatch(batch) => {
+                let answer = self.connections.run_batch(shard, command, batch, deadline);
+                Some(Box::pin(answer))
             }
             _ => None,
         }

@@ -3,6 +3,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `feature`, `shard` | implement the traits of `cirrus-evaluator`, for a node and for a shard |
+//! | `context` | holds what all of these modules share |
 //! | `databases` | runs commands and procedures' statements in the executor, and checks schemas |
 //! | `yielding` | moves slow statements to another thread |
 //! | `transactions` | runs clients' connections and large changes on private copies |
@@ -14,6 +15,7 @@
 // come close to the default limit.
 #![recursion_limit = "256"]
 
+mod context;
 mod databases;
 mod feature;
 mod reads;

@@ -4,18 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::{Claim, NodeContext};
+use cirrus_evaluator::Claim;
 use cirrus_kv::{Deferral, Preparation, Transaction, has_sql};
 use cirrus_platform::chance::Seed;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, SqlUpgrade};
-use cirrus_proto::limits::SqlLimits;
 use cirrus_replication::Attempt;
 use cirrus_sql::{DatabaseId, Prepared};
 use parking_lot::Mutex;
 
+use crate::context::SqlContext;
 use crate::databases::{CallUpgrades, Schemas, SqlCommands, database_message};
 use crate::shard::suspect_in;
 
@@ -27,8 +27,8 @@ const SLICE: Duration = Duration::from_millis(20);
 const SIMULATED_YIELD_INTERVAL: u64 = 4;
 
 /// What an evaluator needs to let commands yield.
+#[derive(Default)]
 pub(crate) struct Yielding {
-    node: NodeContext,
     /// Where a preparation puts its result, just before its command is evaluated again.
     delivered: Arc<Mutex<PreparedSql>>,
     /// Number of slices so far.
@@ -48,8 +48,7 @@ struct PreparedSql {
 struct SqlPreparation {
     /// The command's seed. `None` for a call, of which only an upgrade is prepared.
     seed: Option<Seed>,
-    limits: SqlLimits,
-    node: NodeContext,
+    context: Arc<SqlContext>,
     result: PreparedSql,
     deliver_to: Arc<Mutex<PreparedSql>>,
 }
@@ -66,14 +65,6 @@ fn may_yield(command: &Command) -> bool {
 }
 
 impl Yielding {
-    pub(crate) fn new(node: &NodeContext) -> Yielding {
-        Yielding {
-            node: node.clone(),
-            delivered: Arc::default(),
-            slice_count: 0,
-        }
-    }
-
     /// Returns how long the next command's SQL may run before it yields. `None` means that it runs
     /// to its end without yielding.
     fn next_slice(&mut self, attempt: Attempt) -> Option<Duration> {
@@ -104,14 +95,13 @@ impl Yielding {
     /// a call, this is only the upgrade of the database `upgraded`.
     pub(crate) fn require_preparation(
         &self,
-        limits: SqlLimits,
+        context: &Arc<SqlContext>,
         upgraded: Option<DatabaseId>,
         transaction: &Transaction<'_>,
     ) -> Failure {
         transaction.defer(Deferral::Preparation(Box::new(SqlPreparation {
             seed: transaction.seed().filter(|_| upgraded.is_none()),
-            limits,
-            node: self.node.clone(),
+            context: context.clone(),
             result: PreparedSql {
                 outcomes: None,
                 upgraded,
@@ -161,8 +151,8 @@ impl SqlPreparation {
         command: &Command,
         transaction: &mut Transaction<'_>,
     ) -> Result<Prepared, Failure> {
-        let schemas = Schemas::Catalog(self.node.catalog.clone());
-        let mut sql = SqlCommands::for_preparation(self.limits, schemas);
+        let schemas = Schemas::Catalog(self.context.node.catalog.clone());
+        let mut sql = SqlCommands::for_preparation(self.context.limits, schemas);
         sql.databases()?.begin_preparing();
 
         // A statement's failure is among the outcomes. Any other one occurs again when the command
@@ -192,14 +182,15 @@ impl Preparation for SqlPreparation {
         let claim = Claim::of_command(command);
         let suspect = suspect_in(command).expect("only commands with users' code yield");
         let record = || {
-            self.node
+            self.context
+                .node
                 .quarantine
                 .run(&suspect, || self.record_outcomes(command, transaction))?
         };
 
         // If SQLite cannot be used at all, or the command is quarantined, its evaluation reports
         // that.
-        self.result.outcomes = self.node.shares.measure(claim, record).ok();
+        self.result.outcomes = self.context.node.shares.measure(claim, record).ok();
         if let Some(outcomes) = &self.result.outcomes {
             outcomes.check_not_killed()?;
         }

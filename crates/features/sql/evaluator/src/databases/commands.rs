@@ -252,7 +252,7 @@ impl SqlCommands {
             (Some(gate), Staging::Nothing) if failure.is_deferred() => {
                 let upgraded = self.call_upgrades.is_some().then_some(id);
                 let yielding = &gate.yielding;
-                return yielding.require_preparation(self.limits, upgraded, transaction);
+                return yielding.require_preparation(&gate.context, upgraded, transaction);
             }
             // A real call would wait for its large upgrade, which nobody starts for a shadow.
             (None, Staging::Upgrade | Staging::Request) if self.is_shadow() => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
+use cirrus_evaluator::NodeContext;
 use cirrus_kv::{ShardHead, View, named_database};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
@@ -33,14 +33,14 @@ pub(super) fn query_page(
     page: &SqlShardQuery,
     view: &dyn View,
     head: &ShardHead,
-    catalog: &CatalogHandle,
+    node: &NodeContext,
     limits: SqlLimits,
     killed: &AtomicBool,
 ) -> Result<SqlShardQueryResult, Failure> {
     let (Some(request), Some(range)) = (&page.request, &page.range) else {
         return Err(Failure::invalid_internal_field("request", "must be set"));
     };
-    let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+    let catalog = node.required_catalog(head)?;
     let schema = schema_of(&catalog, &request.dbname)?;
     let schema = schema.as_deref();
     query_range(request, range, view, head.clock_ms, schema, limits, killed)

@@ -13,8 +13,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
-use cirrus_evaluator::{Claim, KillOnDrop, NodeContext, ReadPool, Shares};
+use cirrus_evaluator::{Claim, KillOnDrop, NodeContext, ReadPool};
 use cirrus_kv::users::UserView;
 use cirrus_kv::{ShardHead, View, named_database};
 use cirrus_proto::internal::v1::{
@@ -23,26 +22,21 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{ReadConsistency, SlotRange, SqlDatabase, SqlQueryResponse};
 use cirrus_proto::{Failure, Reason};
-use cirrus_quarantine::{Code, Leak, Quarantine, Suspect};
+use cirrus_quarantine::{Code, Leak, Suspect};
 use cirrus_replication::{Shard, ShardClock, SnapshotView};
-use cirrus_sql::{Databases, ListFilter, Request, Staging};
+use cirrus_sql::{Databases, ListFilter, Request, Staging, Visibility};
 use tokio::time::Instant;
 
 pub(crate) use self::streams::QueryStream;
+use crate::context::SqlContext;
 use crate::databases::messages::{database_id, database_message, results, statements};
 use crate::databases::metrics::{RequestKind, SqlMeters};
 use crate::databases::{SharedPool, schema_of};
-use crate::transactions::LargeChanges;
 
 /// Answers reads of databases from this node's replicas.
 pub(crate) struct SqlReads {
-    limits: SqlLimits,
-    catalog: Arc<CatalogHandle>,
-    shares: Arc<Shares>,
-    quarantine: Arc<Quarantine>,
-    connections: SharedPool,
+    context: Arc<SqlContext>,
     pool: ReadPool<Reader>,
-    large: Arc<LargeChanges>,
 }
 
 /// What runs one query at a time.
@@ -64,25 +58,9 @@ impl Leak for Reader {
 }
 
 impl SqlReads {
-    pub(crate) fn new(
-        limits: SqlLimits,
-        context: &NodeContext,
-        connections: SharedPool,
-        large: Arc<LargeChanges>,
-    ) -> Self {
-        let NodeContext {
-            catalog,
-            shares,
-            quarantine,
-            ..
-        } = context.clone();
+    pub(crate) fn new(context: &Arc<SqlContext>) -> Self {
         SqlReads {
-            limits,
-            catalog,
-            shares,
-            quarantine,
-            large,
-            connections,
+            context: context.clone(),
             pool: ReadPool::new("query"),
         }
     }
@@ -123,10 +101,10 @@ impl SqlReads {
         trial: &SqlTryUpgrade,
     ) -> Result<query_result::Kind, Failure> {
         let trial = trial.clone();
-        let limits = self.limits;
+        let limits = self.context.limits;
         let state = shard.state().clone();
         let now_ms = shard.clock().now().now_ms;
-        let quarantine = self.quarantine.clone();
+        let quarantine = self.context.node.quarantine.clone();
         let task = cirrus_platform::threads::spawn_blocking(move || {
             quarantine.run(&Suspect::definition(&trial.schema), || {
                 fleet::try_upgrade(&trial, &state, limits, now_ms)
@@ -150,7 +128,7 @@ impl SqlReads {
         let id = database_id(named_database(request.database.as_ref())?);
 
         let upgrade = self
-            .large
+            .context
             .upgrade_for_reader(shard.id(), &id, query.principal());
         tokio::time::timeout_at(deadline, upgrade)
             .await
@@ -170,20 +148,18 @@ impl SqlReads {
         staging: Staging,
         deadline: Instant,
     ) -> Result<SqlAttempt<query_result::Kind>, Failure> {
-        let catalog = self.catalog.clone();
+        let context = self.context.clone();
         let clock = shard.clock().clone();
-        let limits = self.limits;
-        let shares = self.shares.clone();
-        let quarantine = self.quarantine.clone();
 
         // If this future is dropped, the query stops.
         let guard = KillOnDrop::default();
         let killed = guard.flag();
 
         let make = || {
+            let connections = self.context.shared_pool(Visibility::Snapshot);
             Ok(Reader {
-                connections: self.connections.clone(),
-                databases: self.connections.databases(limits)?,
+                databases: connections.databases(self.context.limits)?,
+                connections,
                 meters: SqlMeters::new(),
             })
         };
@@ -191,8 +167,9 @@ impl SqlReads {
         let user = Claim::of_query(query).user();
         let query = query.clone();
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
+            let node = &context.node;
             let claim = Claim::of_query(&query);
-            shares.check_debt(claim)?;
+            node.shares.check_debt(claim)?;
             let query = query.kind.as_ref().ok_or_else(Failure::unknown_kind)?;
 
             let kind = request_kind(query);
@@ -200,7 +177,7 @@ impl SqlReads {
             let run = |reader: &mut Reader| {
                 answer(
                     &mut reader.databases,
-                    &catalog,
+                    node,
                     &clock,
                     staging,
                     view,
@@ -208,8 +185,10 @@ impl SqlReads {
                     &killed,
                 )
             };
-            let outcome = shares.measure(claim, || match code_of(query) {
-                Some(code) => quarantine.run_with(&claim.suspect(code), reader, run)?,
+            let outcome = node.shares.measure(claim, || match code_of(query) {
+                Some(code) => node
+                    .quarantine
+                    .run_with(&claim.suspect(code), reader, run)?,
                 None => run(reader),
             });
             let outcome = SqlAttempt::of(outcome, &mut reader.databases);
@@ -310,7 +289,7 @@ fn request_kind(query: &query::Kind) -> RequestKind {
 /// Answers a query of any kind that reads databases, from this view of the state.
 fn answer(
     databases: &mut Databases,
-    catalog: &CatalogHandle,
+    node: &NodeContext,
     clock: &ShardClock,
     staging: Staging,
     view: &dyn View,
@@ -322,7 +301,7 @@ fn answer(
             let id = database_id(named_database(request.database.as_ref())?);
             let statements = statements(&request.statements, false)?;
             let head = clock.head_now(view)?;
-            let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+            let catalog = node.required_catalog(&head)?;
             let schema = schema_of(&catalog, &id.dbname)?;
             let request = Request {
                 schema: schema.as_deref(),
@@ -350,7 +329,7 @@ fn answer(
             page,
             view,
             &clock.head_now(view)?,
-            catalog,
+            node,
             *databases.limits(),
             killed,
         )

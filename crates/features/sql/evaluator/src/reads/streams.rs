@@ -4,21 +4,19 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::named_database;
 use cirrus_proto::internal::v1::Caller;
-use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse, SqlRow};
 use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{Shard, SnapshotView};
-use cirrus_sql::{DatabaseId, Part, Request, Staging};
+use cirrus_sql::{DatabaseId, Part, Request, Staging, Visibility};
 use prost::Message as _;
 
 use super::{SqlAttempt, check_user, staging_for_reads};
+use crate::context::SqlContext;
 use crate::databases::messages::{column_message, database_id, row_message, statements};
 use crate::databases::metrics::{RequestKind, SqlMeters};
-use crate::databases::{SharedPool, schema_of};
-use crate::transactions::LargeChanges;
+use crate::databases::schema_of;
 
 /// Maximum size of the rows in one message, in bytes. A single row that is larger gets its own
 /// message.
@@ -26,10 +24,7 @@ const ROWS_BYTES: usize = 256 * 1024;
 
 /// A query whose results are streamed, and what it needs to run.
 pub(crate) struct QueryStream<'a> {
-    pub(crate) catalog: &'a CatalogHandle,
-    pub(crate) limits: &'a SqlLimits,
-    pub(crate) pool: &'a SharedPool,
-    pub(crate) large_changes: &'a Arc<LargeChanges>,
+    pub(crate) context: &'a Arc<SqlContext>,
     pub(crate) shard: &'a Shard,
     pub(crate) caller: &'a Caller,
     pub(crate) request: &'a SqlQueryStreamRequest,
@@ -58,11 +53,10 @@ impl QueryStream<'_> {
         if !cirrus_platform::threads::are_simulated() {
             let runtime = tokio::runtime::Handle::current();
             let reader = Principal::Client(self.caller);
-            runtime.block_on(self.large_changes.upgrade_for_reader(
-                self.shard.id(),
-                &id,
-                reader,
-            ))?;
+            runtime.block_on(
+                self.context
+                    .upgrade_for_reader(self.shard.id(), &id, reader),
+            )?;
         }
 
         // This attempt does not ask for a stored upgrade again, whether or not there is one now.
@@ -78,8 +72,7 @@ impl QueryStream<'_> {
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<SqlAttempt<()>, Failure> {
         let QueryStream {
-            catalog,
-            limits,
+            context,
             shard,
             request: message,
             killed,
@@ -92,7 +85,7 @@ impl QueryStream<'_> {
         check_user(shard, &id.user)?;
         let head = shard.clock().head_now(&view)?;
 
-        let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+        let catalog = context.node.required_catalog(&head)?;
         let schema = schema_of(&catalog, &id.dbname)?;
         // A stream lasts as long as its client likes.
         drop(catalog);
@@ -111,7 +104,8 @@ impl QueryStream<'_> {
 
         // Do not take a reader's slot, since a stream lasts as long as its client wants, and would
         // keep short queries waiting.
-        let mut databases = self.pool.databases(*limits)?;
+        let connections = context.shared_pool(Visibility::Snapshot);
+        let mut databases = connections.databases(context.limits)?;
         let mut meters = SqlMeters::new();
         let streamed = databases.stream(&view, head.clock_ms, request, &mut |part| {
             messages.take(part)
@@ -183,8 +177,9 @@ fn encoded_bytes(row: &SqlRow) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use cirrus_sql::{Cell, Column};
+
+    use super::*;
 
     fn taken(parts: impl IntoIterator<Item = Part>) -> Vec<SqlQueryStreamResponse> {
         let mut sent = Vec::new();

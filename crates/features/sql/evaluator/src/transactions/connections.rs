@@ -15,21 +15,20 @@ use cirrus_proto::internal::v1::{Command, Done, SqlOneShotBatch, reply};
 use cirrus_proto::v1::{SqlRunRequest, SqlRunResponse};
 use cirrus_replication::{LeaderView, Shard};
 use cirrus_sql::DatabaseId;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::large::LargeChanges;
 use super::request::ConnectionRequest;
 use super::server_connection::ServerConnection;
 use super::target::Target;
+use crate::context::SqlContext;
 use crate::databases::messages::database_id;
 
 /// The connections for which this node keeps something.
 pub(crate) struct SqlConnections {
-    large_changes: Arc<LargeChanges>,
+    context: Arc<SqlContext>,
     entries: Mutex<BTreeMap<ConnectionKey, Entry>>,
 }
 
@@ -61,61 +60,29 @@ struct Entry {
 type SharedConnection = Arc<tokio::sync::Mutex<ServerConnection>>;
 
 impl SqlConnections {
-    pub(crate) fn new(large_changes: &Arc<LargeChanges>) -> Arc<Self> {
+    pub(crate) fn new(context: &Arc<SqlContext>) -> Arc<Self> {
         metrics::describe_gauge!(
             "cirrus_sql_connections",
             "SQL connections that have an open transaction or temporary tables."
         );
         Arc::new(SqlConnections {
-            large_changes: large_changes.clone(),
+            context: context.clone(),
             entries: Mutex::default(),
-        })
-    }
-
-    /// Runs a connection's command, which is `SqlRun` or `SqlOneShotBatch`. This node must lead the
-    /// shard.
-    ///
-    /// # Errors
-    /// Those after which the connection is as it was, such as DATABASE_BUSY or NOT_LEADER, and
-    /// OUTCOME_UNKNOWN. All others are in the response.
-    pub(crate) fn run<'a>(
-        self: &'a Arc<Self>,
-        shard: &'a Arc<Shard>,
-        command: &'a Command,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<reply::Kind, Failure>> {
-        Box::pin(async move {
-            match &command.kind {
-                Some(Kind::SqlRun(request)) => {
-                    let response = self.run_request(shard, command, request, deadline).await?;
-                    Ok(reply::Kind::SqlRun(Box::new(response)))
-                }
-                Some(Kind::SqlOneShotBatch(batch)) => {
-                    self.run_batch(shard, command, batch, deadline).await
-                }
-                _ => Err(Failure::bug(
-                    "the request does not belong to a SQL connection",
-                )),
-            }
         })
     }
 
     /// Passes a batch to the shard's executor. Like a BEGIN, it first waits for its caller's turn,
     /// and fails with DATABASE_BUSY if its database stays locked.
-    async fn run_batch(
+    pub(crate) async fn run_batch(
         &self,
         shard: &Arc<Shard>,
         command: &Command,
         batch: &SqlOneShotBatch,
         deadline: Instant,
     ) -> Result<reply::Kind, Failure> {
-        let context = &self.large_changes.context;
         let id = database_id(named_database(batch.database.as_ref())?);
-        let target = Target::new(context, shard, id, command.principal(), deadline)?;
-        context
-            .shares
-            .enter(target.claim(), &context.rights.policy(), deadline)
-            .await?;
+        let target = Target::new(&self.context, shard, id, command.principal(), deadline)?;
+        target.admit().await?;
         let _permit = target.permit()?;
 
         let kind = Kind::SqlOneShotBatch(Box::new(batch.clone()));
@@ -123,15 +90,19 @@ impl SqlConnections {
         Ok(reply.unwrap_or(reply::Kind::Done(Done {})))
     }
 
-    async fn run_request(
+    /// Serves a connection's request. This node must lead the shard.
+    ///
+    /// # Errors
+    /// Those after which the connection is as it was, such as DATABASE_BUSY or NOT_LEADER, and
+    /// OUTCOME_UNKNOWN. All others are in the response.
+    pub(crate) async fn run_request(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
         command: &Command,
         request: &SqlRunRequest,
         deadline: Instant,
-    ) -> Result<SqlRunResponse, Failure> {
-        let request =
-            ConnectionRequest::new(&self.large_changes, shard, command, request, deadline)?;
+    ) -> Result<reply::Kind, Failure> {
+        let request = ConnectionRequest::new(&self.context, shard, command, request, deadline)?;
         let outcome = self.serve(&request).await;
 
         // The caller routes such a request again, which is pointless until a planned change has
@@ -140,7 +111,7 @@ impl SqlConnections {
         if is_routed_again && !request.client_in_transaction() {
             request.target.wait_until_resumed().await;
         }
-        outcome
+        Ok(reply::Kind::SqlRun(Box::new(outcome?)))
     }
 
     /// Serves a request on its connection, and keeps that connection if it needs to be kept.
@@ -158,7 +129,7 @@ impl SqlConnections {
                 Arc::new(tokio::sync::Mutex::new(connection))
             }
             None => {
-                request.admit_outside_transaction().await?;
+                request.target.admit().await?;
                 return request.answer_lost().await;
             }
         };
@@ -182,7 +153,7 @@ impl SqlConnections {
 
     /// Closes the node's idle connections to SQLite, on another thread.
     pub(crate) fn close_idle(&self) {
-        self.large_changes.context.idle_connections.discard_all();
+        self.context.idle_connections.discard_all();
     }
 
     /// Ends the connections that began before their user was erased, and closes all idle
@@ -250,7 +221,7 @@ impl SqlConnections {
         shared: SharedConnection,
         mut leader: watch::Receiver<LeaderView>,
     ) {
-        let limits = &self.large_changes.context.limits;
+        let limits = &self.context.limits;
         let mut is_lost = false;
         loop {
             let mut connection = shared.lock().await;

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_evaluator::NodeContext;
 use cirrus_kv::transactions::lock_name_of_user;
 use cirrus_kv::{Deferral, Transaction, WaitLimit};
 use cirrus_proto::internal::v1::{Lock, Table};
@@ -12,7 +11,8 @@ use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{DatabaseId, database_of_entry, decode_entry, entry_key};
 
-use super::large::{LargeChanges, Upgrade};
+use super::large::Upgrade;
+use crate::context::SqlContext;
 use crate::databases::schema_of;
 use crate::yielding::Yielding;
 
@@ -24,20 +24,16 @@ const ROLLOUT_PATIENCE: Duration = Duration::from_secs(1);
 /// run.
 pub(crate) struct Gate {
     shard_id: u32,
-    large_changes: Arc<LargeChanges>,
+    pub(crate) context: Arc<SqlContext>,
     pub(crate) yielding: Yielding,
 }
 
 impl Gate {
-    pub(crate) fn new(
-        shard_id: u32,
-        large_changes: &Arc<LargeChanges>,
-        node: &NodeContext,
-    ) -> Gate {
+    pub(crate) fn new(shard_id: u32, context: &Arc<SqlContext>) -> Gate {
         Gate {
             shard_id,
-            large_changes: large_changes.clone(),
-            yielding: Yielding::new(node),
+            context: context.clone(),
+            yielding: Yielding::default(),
         }
     }
 
@@ -136,17 +132,17 @@ impl Gate {
     /// Moves the command to a private copy of its database. Returns the error that ends its run.
     pub(crate) fn require_private_copy(&self, transaction: &Transaction<'_>) -> Failure {
         let shard_id = self.shard_id;
-        let large_changes = self.large_changes.clone();
+        let context = self.context.clone();
         let seed = transaction.seed();
         transaction.defer(Deferral::Offload(Box::new(move |command| {
-            Box::pin(large_changes.execute(shard_id, command, seed))
+            Box::pin(context.execute(shard_id, command, seed))
         })))
     }
 
     fn wait_for(&self, upgrade: Upgrade, transaction: &Transaction<'_>) -> Failure {
         let shard_id = self.shard_id;
-        let large_changes = self.large_changes.clone();
-        let task = async move { large_changes.upgrade(shard_id, upgrade).await };
+        let context = self.context.clone();
+        let task = async move { context.upgrade(shard_id, upgrade).await };
         transaction.defer(Deferral::Task(Box::pin(task)))
     }
 
@@ -165,7 +161,7 @@ impl Gate {
 
         // This thread must not wait for the catalog. If that lags, the transaction finds the
         // database outdated, and is retried.
-        let catalog = self.large_changes.context.catalog.current()?;
+        let catalog = self.context.node.catalog.current()?;
         let Some(schema) = schema_of(&catalog, &id.dbname)? else {
             return Ok(false);
         };
@@ -175,7 +171,7 @@ impl Gate {
     /// Whether the database belongs to this shard. A transaction across shards also uses those of
     /// others.
     fn is_in_shard(&self, id: &DatabaseId, transaction: &Transaction<'_>) -> Result<bool, Failure> {
-        let catalog = &self.large_changes.context.catalog;
+        let catalog = &self.context.node.catalog;
         let slots = catalog.slots_of(self.shard_id, transaction.head())?;
         Ok(slots.covers(SlotRange::of_user(&id.user)))
     }

@@ -8,13 +8,13 @@ use cirrus_sql::{ConnectionPool, IdleConnection, Opening, PoolUsage, PrivateCopy
 use crate::databases::metrics::PoolMeters;
 
 /// The connections that earlier requests have left for later ones.
-pub(super) struct IdleConnections {
-    pool: Arc<ConnectionPool>,
+pub(crate) struct IdleConnections {
+    pub(crate) pool: Arc<ConnectionPool>,
     meters: PoolMeters,
 }
 
 impl IdleConnections {
-    pub(super) fn new(pool: Arc<ConnectionPool>) -> IdleConnections {
+    pub(crate) fn new(pool: Arc<ConnectionPool>) -> IdleConnections {
         IdleConnections {
             pool,
             meters: PoolMeters::new(),

@@ -2,7 +2,6 @@
 //! their client leaves, since it usually comes back: an attempt of a client is shorter than they
 //! are.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,36 +18,25 @@ use cirrus_sql::text::normalize;
 use cirrus_sql::{DatabaseId, DoubleQuotes, LARGE_FROM_BYTES, PendingChange, Request};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
-use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::target::{CommitId, CopyAndSchema, CopyContext, CopyPermit, Target};
+use super::target::{CommitId, CopyAndSchema, CopyPermit, Target};
+use crate::context::SqlContext;
 use crate::databases::messages::{database_id, results, statements};
 
 /// Statements have their own limits. This one only ends the wait for a lock, or for a shard that
 /// commits nothing.
 const TIMEOUT: Duration = Duration::from_secs(1800);
-/// Maximum number of large upgrades that run at once. Each may hold its database several times in
-/// memory.
-const UPGRADES_MAX: usize = 4;
-
-/// The large changes on a node.
-pub(crate) struct LargeChanges {
-    pub(super) context: Arc<CopyContext>,
-    running_upgrades: Mutex<BTreeMap<Upgrade, RunningUpgrade>>,
-    upgrade_permits: Semaphore,
-}
 
 /// An upgrade that somebody needs. All who need the same one wait for one run of it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Upgrade {
+pub(crate) struct Upgrade {
     pub(super) database: DatabaseId,
     /// Whether a rollout has asked. It upgrades to the version that is being rolled out.
     pub(super) is_rollout: bool,
 }
 
-type RunningUpgrade = Shared<BoxFuture<'static, Result<(), Failure>>>;
+pub(crate) type RunningUpgrade = Shared<BoxFuture<'static, Result<(), Failure>>>;
 
 /// An upgrade that has run on a private copy, and is not stored yet.
 struct UpgradeAttempt {
@@ -65,15 +53,7 @@ struct PendingExecute {
     change: Option<PendingChange>,
 }
 
-impl LargeChanges {
-    pub(crate) fn new(context: Arc<CopyContext>) -> Arc<Self> {
-        Arc::new(LargeChanges {
-            context,
-            running_upgrades: Mutex::default(),
-            upgrade_permits: Semaphore::new(UPGRADES_MAX),
-        })
-    }
-
+impl SqlContext {
     /// Starts a database's upgrade, unless it is running. If the upgrade itself fails, that is
     /// recorded in the database's entry, where the requests find it. Only a rollout is told
     /// directly.
@@ -132,7 +112,11 @@ impl LargeChanges {
 
     /// Locks a database, upgrades a private copy of it, and stores the change or the upgrade's
     /// failure.
-    async fn run_upgrade(&self, shard_id: u32, upgrade: &Upgrade) -> Result<(), Failure> {
+    async fn run_upgrade(
+        self: &Arc<Self>,
+        shard_id: u32,
+        upgrade: &Upgrade,
+    ) -> Result<(), Failure> {
         let target = self.target(shard_id, upgrade.database.clone(), Principal::Cluster)?;
         let locked = target.lock(&CommitId::default()).await?;
         let description = "schema upgrade".to_owned();
@@ -205,14 +189,14 @@ impl LargeChanges {
     }
 
     fn target(
-        &self,
+        self: &Arc<Self>,
         shard_id: u32,
         id: DatabaseId,
         principal: Principal<'_>,
     ) -> Result<Target, Failure> {
-        let shard = self.context.catalog.replica(shard_id)?;
+        let shard = self.node.catalog.replica(shard_id)?;
         let deadline = Instant::now() + TIMEOUT;
-        Target::new(&self.context, &shard, id, principal, deadline)
+        Target::new(self, &shard, id, principal, deadline)
     }
 }
 

@@ -59,6 +59,6 @@ mod transaction;
 
 pub(crate) use self::connections::SqlConnections;
 pub(crate) use self::gate::Gate;
-pub(crate) use self::large::LargeChanges;
+pub(crate) use self::idle_connections::IdleConnections;
+pub(crate) use self::large::{RunningUpgrade, Upgrade};
 pub use self::request::only_refuses_one_shot;
-pub(crate) use self::target::CopyContext;

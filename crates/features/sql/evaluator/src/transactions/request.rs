@@ -30,7 +30,6 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::large::LargeChanges;
 use super::last_exchange::LastExchange;
 use super::server_connection::{Epoch, ServerConnection};
 use super::target::{CommitId, Target};
@@ -38,6 +37,7 @@ use super::transaction::{
     AfterStatement, BeginOptions, BeginOutcome, SharedTemporaryTables, SqlTransaction,
     UNCONTENDED_IDLE_MAX,
 };
+use crate::context::SqlContext;
 use crate::databases::messages::database_id;
 
 /// Ends the message of a failure that has cost the client its transaction.
@@ -45,7 +45,6 @@ const ROLLED_BACK_SUFFIX: &str = "; the transaction is rolled back";
 
 /// A request that is being served.
 pub(super) struct ConnectionRequest<'r> {
-    large_changes: &'r Arc<LargeChanges>,
     pub(super) target: Target,
     command: &'r Command,
     message: &'r SqlRunRequest,
@@ -58,7 +57,7 @@ pub(super) struct ConnectionRequest<'r> {
 
 impl<'r> ConnectionRequest<'r> {
     pub(super) fn new(
-        large_changes: &'r Arc<LargeChanges>,
+        context: &Arc<SqlContext>,
         shard: &Arc<Shard>,
         command: &'r Command,
         message: &'r SqlRunRequest,
@@ -75,11 +74,9 @@ impl<'r> ConnectionRequest<'r> {
             Some(Action::Close(_)) => StatementKind::Rollback,
             Some(Action::Describe(_)) | None => StatementKind::Other,
         };
-        let context = &large_changes.context;
         let target = Target::new(context, shard, id, Principal::Client(&caller), deadline)?;
 
         Ok(ConnectionRequest {
-            large_changes,
             target,
             command,
             message,
@@ -98,7 +95,7 @@ impl<'r> ConnectionRequest<'r> {
         if connection.transaction.is_some() {
             self.admit_in_transaction().await?;
         } else {
-            self.admit_outside_transaction().await?;
+            self.target.admit().await?;
         }
 
         if let Some(last_exchange) = &connection.last_exchange {
@@ -135,7 +132,7 @@ impl<'r> ConnectionRequest<'r> {
             }
         };
 
-        let shares = &self.target.context.shares;
+        let shares = &self.target.context.node.shares;
         shares.charge_bytes(self.target.claim(), response.encoded_len(), false);
         if !connection.is_empty() {
             connection.last_exchange = LastExchange::new(self.message, &response);
@@ -180,17 +177,6 @@ impl<'r> ConnectionRequest<'r> {
 
 /// Admission and rights.
 impl ConnectionRequest<'_> {
-    /// Counts the request, after waiting for its turn.
-    pub(super) async fn admit_outside_transaction(&self) -> Result<(), Failure> {
-        let context = &self.target.context;
-        let claim = self.target.claim();
-        context
-            .shares
-            .enter(claim, &context.rights.policy(), self.target.deadline)
-            .await?;
-        Ok(())
-    }
-
     /// Admits a request within an open transaction. COMMIT and ROLLBACK are always admitted. Other
     /// statements wait for the caller's debt, but skip its queue, where they could be stuck behind
     /// requests that wait for this transaction's lock.
@@ -202,8 +188,11 @@ impl ConnectionRequest<'_> {
         let context = &self.target.context;
         let claim = self.target.claim();
         let deadline = self.target.deadline;
-        context.shares.await_credit(claim, deadline).await?;
-        context.shares.enter_now(claim, &context.rights.policy())?;
+        context.node.shares.await_credit(claim, deadline).await?;
+        context
+            .node
+            .shares
+            .enter_now(claim, &context.node.rights.policy())?;
         Ok(())
     }
 
@@ -231,7 +220,7 @@ impl ConnectionRequest<'_> {
 
     async fn check_may_read(&self) -> Result<(), Failure> {
         let target = &self.target;
-        let rights = &target.context.rights;
+        let rights = &target.context.node.rights;
         let policy = rights
             .for_read(
                 &target.shard,
@@ -245,7 +234,7 @@ impl ConnectionRequest<'_> {
     }
 
     fn check_may_write(&self) -> Result<(), Failure> {
-        let rights = &self.target.context.rights;
+        let rights = &self.target.context.node.rights;
         rights.check(&self.caller, |check| check(Access::Write, self.resource()))
     }
 
@@ -296,8 +285,7 @@ impl ConnectionRequest<'_> {
         }
 
         let commit_id = self.commit_id();
-        let begin =
-            SqlTransaction::begin(self.large_changes, &self.target, Some(&commit_id), &options);
+        let begin = SqlTransaction::begin(&self.target, Some(&commit_id), &options);
         let mut transaction = match begin.await? {
             BeginOutcome::Begun(transaction) => transaction,
             BeginOutcome::AlreadyAnswered(earlier_reply) => {
@@ -361,7 +349,7 @@ impl ConnectionRequest<'_> {
         }
 
         // This has the database's upgrade stored first.
-        let begin = SqlTransaction::begin(self.large_changes, target, None, options);
+        let begin = SqlTransaction::begin(target, None, options);
         let BeginOutcome::Begun(transaction) = begin.await? else {
             return Err(Failure::bug(
                 "a read-only request was treated as a repeated commit",

@@ -4,91 +4,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::{Action, Resource};
-use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_diagnosis::{Registration, listing};
-use cirrus_evaluator::{
-    Claim, NodeContext, ReadPool, Rights, Shares, StoredBytes, pause_after_part, without_effect,
-};
+use cirrus_evaluator::{Claim, pause_after_part, without_effect};
 use cirrus_kv::transactions::Footprint;
-use cirrus_limiter::{Limiter, Permit, Tenant};
+use cirrus_limiter::{Permit, Tenant};
 use cirrus_platform::chance::Seed;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Command, Done, Reply, SqlCommit, reply};
-use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{Activity, ActivityKind, RequestId, SlotRange};
 use cirrus_proto::{Failure, OwnedPrincipal, Principal, Reason};
-use cirrus_quarantine::{Code, Quarantine};
+use cirrus_quarantine::Code;
 use cirrus_replication::{Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard};
-use cirrus_sql::{ConnectionPool, DatabaseId, PendingChange, PrivateCopy, Schema};
+use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::idle_connections::IdleConnections;
+use crate::context::SqlContext;
 use crate::databases::messages::database_message;
 use crate::databases::schema_of;
 
-/// Statements may take seconds, and a few of those must not keep the short ones waiting.
-const THREADS_PER_CORE: usize = 8;
 /// A waiter gives up this long before its deadline, so that its client learns why.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A simulation's databases are small, so one of this many changes is staged all the same.
 const SIMULATED_STAGING_INTERVAL: u64 = 4;
-
-/// What all private copies on a node share.
-pub(crate) struct CopyContext {
-    pub(super) limits: SqlLimits,
-    pub(super) catalog: Arc<CatalogHandle>,
-    pub(super) rights: Arc<Rights>,
-    pub(super) shares: Arc<Shares>,
-    pub(super) idle_connections: IdleConnections,
-    stored: Arc<StoredBytes>,
-    quarantine: Arc<Quarantine>,
-    copies: Limiter,
-    /// Counts bytes.
-    memory: Limiter,
-    pool: ReadPool<()>,
-}
-
-impl CopyContext {
-    pub(crate) fn new(
-        limits: SqlLimits,
-        node: &NodeContext,
-        connections: Arc<ConnectionPool>,
-    ) -> Arc<Self> {
-        let pool = ReadPool::with_size("statement", THREADS_PER_CORE);
-        Arc::new(CopyContext {
-            limits,
-            catalog: node.catalog.clone(),
-            rights: node.rights.clone(),
-            shares: node.shares.clone(),
-            idle_connections: IdleConnections::new(connections),
-            stored: node.stored.clone(),
-            quarantine: node.quarantine.clone(),
-            copies: Limiter::new("SQL transactions", limits.transactions),
-            memory: Limiter::of_reserved_bytes(
-                "sql_transactions",
-                "bytes in SQL transactions",
-                memory_capacity_bytes(&limits),
-            ),
-            pool,
-        })
-    }
-}
-
-/// Returns how much memory all private copies may take. That is the configured amount, or more if
-/// needed, so that other users keep three quarters of it while one user has the largest change.
-fn memory_capacity_bytes(limits: &SqlLimits) -> usize {
-    let largest_copy_bytes =
-        limits.file_bytes() + limits.scaled_to(limits.database_bytes).memory_bytes;
-    let bytes_for_others = limits.transaction_bytes / 4 * 3;
-    limits
-        .transaction_bytes
-        .max(largest_copy_bytes + bytes_for_others)
-}
 
 /// Counts one private copy, or one connection that the leader keeps.
 pub(super) struct CopyPermit {
@@ -100,7 +42,7 @@ pub(super) struct CopyPermit {
 /// A database on its shard's leader, and for whom and until when it is used.
 #[derive(Clone)]
 pub(super) struct Target {
-    pub(super) context: Arc<CopyContext>,
+    pub(super) context: Arc<SqlContext>,
     pub(super) shard: Arc<Shard>,
     pub(super) id: DatabaseId,
     /// An upgrade is the cluster's own work, and all other work is a client's.
@@ -144,14 +86,14 @@ impl CommitId {
 
 impl Target {
     pub(super) fn new(
-        context: &Arc<CopyContext>,
+        context: &Arc<SqlContext>,
         shard: &Arc<Shard>,
         id: DatabaseId,
         principal: Principal<'_>,
         deadline: Instant,
     ) -> Result<Self, Failure> {
         id.check(&context.limits)?;
-        let erasures = context.rights.erasures_of(&id.user)?;
+        let erasures = context.node.rights.erasures_of(&id.user)?;
         Ok(Target {
             context: context.clone(),
             shard: shard.clone(),
@@ -176,13 +118,22 @@ impl Target {
             return true;
         };
         let resource = Resource::Database(&self.id.user, &self.id.dbname);
-        let policy = self.context.rights.policy();
+        let policy = self.context.node.rights.policy();
         let decision = policy.decide(caller, Action::Write, &resource);
         decision.allowed
     }
 
     pub(super) fn claim(&self) -> Claim<'_> {
         Claim::new(self.principal.as_principal(), &self.id.user)
+    }
+
+    /// Counts a request, after waiting for its turn.
+    pub(super) async fn admit(&self) -> Result<(), Failure> {
+        let node = &self.context.node;
+        node.shares
+            .enter(self.claim(), &node.rights.policy(), self.deadline)
+            .await?;
+        Ok(())
     }
 
     /// Lets operators see and kill work on the database, until the result is dropped.
@@ -192,7 +143,7 @@ impl Target {
         description: String,
         lock: Option<&LocalLock>,
     ) -> Registration {
-        let activity = self.context.quarantine.monitor().register(Activity {
+        let activity = self.context.node.quarantine.monitor().register(Activity {
             shard_id: self.shard.id(),
             dbname: self.id.dbname.clone(),
             description,
@@ -231,10 +182,11 @@ impl Target {
             let supervised = || {
                 let claim = target.claim();
                 context
+                    .node
                     .quarantine
                     .run(&claim.suspect(code), || work(&target))?
             };
-            context.shares.measure(target.claim(), supervised)
+            context.node.shares.measure(target.claim(), supervised)
         };
 
         let pool = &self.context.pool;
@@ -316,7 +268,6 @@ impl Target {
     /// Opens a private copy of the database on a snapshot of the shard, and looks up its schema.
     /// Fails if a split has moved the user to another shard. Blocks.
     pub(super) fn copy(&self) -> Result<CopyAndSchema, Failure> {
-        let catalog = &self.context.catalog;
         let limits = &self.context.limits;
 
         let snapshot = OwnedSnapshot::of(self.shard.state());
@@ -325,7 +276,7 @@ impl Target {
             own_slots.check([SlotRange::of_user(&self.id.user)])?;
         }
 
-        let catalog = catalog.snapshot(head.catalog_index, CATALOG_WAIT)?;
+        let catalog = self.context.node.required_catalog(&head)?;
         let schema = schema_of(&catalog, &self.id.dbname)?;
         let copy = PrivateCopy::open(Arc::new(snapshot), self.id.clone(), *limits, head.clock_ms)?;
         Ok(CopyAndSchema { copy, schema })
@@ -388,7 +339,7 @@ impl Target {
     /// Checks a large change against the user's storage quota, so that no pages are replicated for
     /// a commit that the executor would refuse. Returns the change unmodified. Upgrades are exempt.
     async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
-        let limit_bytes = self.context.rights.quota_bytes(&self.id.user);
+        let limit_bytes = self.context.node.rights.quota_bytes(&self.id.user);
         let has_quota = limit_bytes > 0;
         if !has_quota || self.is_upgrade() {
             return Ok(change);
@@ -396,7 +347,7 @@ impl Target {
 
         let check = move |target: &Target| {
             let growth_bytes = change.staged_growth_bytes()?;
-            let stored = &target.context.stored;
+            let stored = &target.context.node.stored;
             stored.check_growth(
                 target.shard.id(),
                 &target.id.user,
@@ -495,7 +446,7 @@ impl StagedSet {
                 return Ok(change);
             };
 
-            let shares = &target.context.shares;
+            let shares = &target.context.node.shares;
             shares.charge_bytes(target.claim(), part.encoded_len(), true);
 
             let began = Instant::now();

@@ -17,7 +17,6 @@ use cirrus_sql::{Described, DoubleQuotes, PrivateCopy, TemporaryTables, blame_up
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::large::LargeChanges;
 use super::target::{CommitId, CopyAndSchema, Target};
 use crate::databases::messages::{column_message, results, statement};
 
@@ -86,7 +85,6 @@ enum UpgradeMode {
 impl SqlTransaction {
     /// Begins a transaction that writes if it has a commit id, and otherwise only reads.
     pub(super) async fn begin(
-        large_changes: &Arc<LargeChanges>,
         target: &Target,
         commit_id: Option<&CommitId>,
         options: &BeginOptions,
@@ -114,8 +112,11 @@ impl SqlTransaction {
 
             // The upgrade needs the lock.
             drop(lock);
-            let upgrade =
-                large_changes.upgrade_for_reader(target.shard.id(), &target.id, target.principal());
+            let upgrade = target.context.upgrade_for_reader(
+                target.shard.id(),
+                &target.id,
+                target.principal(),
+            );
             let is_stored = target.wait_for(upgrade).await??;
             upgrade_mode = if is_stored {
                 UpgradeMode::StoreFirst
