@@ -288,7 +288,7 @@ impl Target {
     /// has its place in the log.
     pub(super) async fn commit(
         &self,
-        change: PendingChange,
+        mut change: PendingChange,
         unlocks: Option<&LocalLock>,
         commit_id: &CommitId,
         reply: Option<reply::Kind>,
@@ -299,32 +299,19 @@ impl Target {
         let is_staged_for_test =
             threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL);
         let needs_staging = !change.fits(write_set_bytes) || is_staged_for_test;
-        if !needs_staging {
-            let step = Step::Change(Box::new(change.into_message(page_set)));
-            return self.send_last(step, unlocks, commit_id, reply).await;
-        }
-
-        let change = self.check_quota(change).await?;
 
         // This must outlive the last step, since dropping it discards pages that are not in use.
-        let staged_set = StagedSet {
-            target: self.clone(),
-            page_set,
-        };
-        let change = staged_set.stage(change, write_set_bytes).await?;
+        let staged_set;
+        if needs_staging {
+            change = self.check_quota(change).await?;
+            staged_set = StagedSet {
+                target: self.clone(),
+                page_set,
+            };
+            change = staged_set.stage(change, write_set_bytes).await?;
+        }
 
         let step = Step::Change(Box::new(change.into_message(page_set)));
-        self.send_last(step, unlocks, commit_id, reply).await
-    }
-
-    /// Like [`Self::send`], for the step that ends a commit.
-    async fn send_last(
-        &self,
-        step: Step,
-        unlocks: Option<&LocalLock>,
-        commit_id: &CommitId,
-        reply: Option<reply::Kind>,
-    ) -> Result<Option<reply::Kind>, Failure> {
         let Some(lock) = unlocks else {
             return self.send(step, commit_id, reply).await;
         };
