@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use cirrus_evaluator::{AttachedDatabases, Claim, NodeContext, Rights, ShardFeature};
+use cirrus_evaluator::{
+    AttachedDatabases, Claim, DatabaseEngine, NodeContext, Rights, ShardFeature,
+};
 use cirrus_kv::transactions::forecasts;
 use cirrus_kv::{Savepoint, Transaction, WaitLimit, describe, has_sql};
 use cirrus_proto::Failure;
@@ -98,7 +100,8 @@ impl ShardFeature for ShardSql {
     }
 
     fn forget_erased(&mut self) {
-        self.sql.forget_last_call();
+        // This forgets which databases the last call has used.
+        self.sql.begin_call();
         self.erasure_ended.notify_one();
     }
 

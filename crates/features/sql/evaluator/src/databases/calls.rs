@@ -53,12 +53,12 @@ impl SqlCommands {
             transaction,
         );
 
-        let upgrade = self.spent().upgrade;
+        let upgrade = self.spent.upgrade;
         usage.spent.upgrade += upgrade;
         self.call_usage = usage;
 
         // If the call had less time left than SQL may take, it is the call that has timed out.
-        let is_limited_by_call = request.cpu < Duration::from_millis(self.limits().cpu_ms);
+        let is_limited_by_call = request.cpu < Duration::from_millis(self.limits.cpu_ms);
         let results = results.map_err(|failure| match failure.reason {
             Reason::SqlTimeout if is_limited_by_call => Failure {
                 reason: Reason::CallTimeout,

@@ -122,7 +122,7 @@ fn query_old_version(
 
 /// One shard's databases.
 pub(crate) struct SqlCommands {
-    limits: SqlLimits,
+    pub(super) limits: SqlLimits,
     schemas: Schemas,
     /// `None` if the databases have a pool of their own.
     pool: Option<SharedPool>,
@@ -130,7 +130,7 @@ pub(crate) struct SqlCommands {
     /// The database whose upgrade just failed, until the failure is stored with the database.
     pub(super) failed_upgrade: Option<DatabaseId>,
     /// Resources that the last [`run`](Self::run) used.
-    spent: Spent,
+    pub(super) spent: Spent,
     /// `None` while a command is only prepared, since it is counted when it is evaluated.
     meters: Option<SqlMeters>,
     /// Whether the last command has had a time slice or prepared outcomes.
@@ -168,11 +168,6 @@ impl SqlCommands {
         if let Some(databases) = &mut self.databases {
             databases.begin_command(None, None);
         }
-    }
-
-    /// Forgets which databases the last call has used.
-    pub(crate) fn forget_last_call(&mut self) {
-        self.call_usage = CallUsage::default();
     }
 
     /// Creates databases for one run that does not count: the preparation of a slow command, a
@@ -299,10 +294,6 @@ impl SqlCommands {
         outcome
     }
 
-    pub(crate) fn limits(&self) -> &SqlLimits {
-        &self.limits
-    }
-
     /// Returns the schema of a dbname, from a catalog that is as new as the shard requires.
     fn schema(
         &self,
@@ -369,7 +360,7 @@ impl SqlCommands {
                 options,
                 transaction,
             );
-            spent += self.spent();
+            spent += self.spent;
             Ok(SqlExecuteResponse { results: results? })
         })?;
 
@@ -506,11 +497,6 @@ impl SqlCommands {
         };
 
         self.measured(RequestKind::OneShot, transaction, evaluate)
-    }
-
-    /// Returns the resources that the last [`run`](Self::run) used.
-    pub(super) fn spent(&self) -> Spent {
-        self.spent
     }
 
     pub(crate) fn remove(

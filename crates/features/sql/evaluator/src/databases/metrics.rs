@@ -204,18 +204,14 @@ impl SqlMeters {
         }
     }
 
-    /// Updates the metrics with the changes since the last update.
-    pub(crate) fn follow(&mut self, databases: &Databases) {
-        self.report(databases.statistics());
-    }
-
     /// Stops counting the databases that were followed so far. New ones count from zero.
     pub(crate) fn forget_databases(&mut self) {
         self.reported = Statistics::default();
     }
 
     /// Adds the changes since the last report to the metrics.
-    fn report(&mut self, now: Statistics) {
+    pub(crate) fn follow(&mut self, databases: &Databases) {
+        let now = databases.statistics();
         let before = std::mem::replace(&mut self.reported, now);
         self.pool
             .reassigned
