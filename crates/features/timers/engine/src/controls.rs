@@ -21,7 +21,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
-use crate::{Holds, NAME_BYTES_MAX, cancelled, drop_token, progress_of};
+use crate::{Holds, NAME_BYTES_MAX, cancelled, check_length, drop_token, progress_of};
 
 const PAUSES: &str = "timer-pause/";
 const JOBS: &str = "timer-job/";
@@ -213,18 +213,8 @@ fn check_pause(pause: &TimerPause) -> Result<(), Failure> {
     if pause.name.is_empty() {
         return Err(Failure::invalid_field("name", "must not be empty"));
     }
-    Failure::check_size(
-        Reason::InvalidField,
-        "name",
-        pause.name.len(),
-        PAUSE_NAME_BYTES_MAX,
-    )?;
-    Failure::check_size(
-        Reason::InvalidField,
-        "reason",
-        pause.reason.len(),
-        REASON_BYTES_MAX,
-    )?;
+    check_length("name", &pause.name, PAUSE_NAME_BYTES_MAX)?;
+    check_length("reason", &pause.reason, REASON_BYTES_MAX)?;
     Failure::check_size(
         Reason::InvalidField,
         "pause",
@@ -259,12 +249,7 @@ fn check_pause(pause: &TimerPause) -> Result<(), Failure> {
 
 /// Checks a condition on the procedure, which may be empty.
 fn check_procedure(procedure: &str) -> Result<(), Failure> {
-    Failure::check_size(
-        Reason::InvalidField,
-        "procedure",
-        procedure.len(),
-        PROCEDURE_BYTES_MAX,
-    )?;
+    check_length("procedure", procedure, PROCEDURE_BYTES_MAX)?;
     if procedure.contains('@') {
         let problem =
             "must not include a version (@), because timers always run the active version";
@@ -324,30 +309,10 @@ fn check_job(request: &ChangeMatchingTimersRequest, key_bytes_max: usize) -> Res
         return Err(Failure::invalid_field("state", problem));
     }
 
-    Failure::check_size(
-        Reason::InvalidField,
-        "job_id",
-        request.job_id.len(),
-        JOB_ID_BYTES_MAX,
-    )?;
-    Failure::check_size(
-        Reason::InvalidField,
-        "user",
-        request.user.len(),
-        key_bytes_max,
-    )?;
-    Failure::check_size(
-        Reason::InvalidField,
-        "receiver",
-        request.receiver.len(),
-        key_bytes_max,
-    )?;
-    Failure::check_size(
-        Reason::InvalidField,
-        "name",
-        request.name.len(),
-        NAME_BYTES_MAX,
-    )?;
+    check_length("job_id", &request.job_id, JOB_ID_BYTES_MAX)?;
+    check_length("user", &request.user, key_bytes_max)?;
+    check_length("receiver", &request.receiver, key_bytes_max)?;
+    check_length("name", &request.name, NAME_BYTES_MAX)?;
     check_procedure(&request.procedure)
 }
 
@@ -396,12 +361,7 @@ fn cancel_job(
     job_id: &str,
     transaction: &mut Transaction<'_>,
 ) -> Result<TimersControlled, Failure> {
-    Failure::check_size(
-        Reason::InvalidField,
-        "job_id",
-        job_id.len(),
-        JOB_ID_BYTES_MAX,
-    )?;
+    check_length("job_id", job_id, JOB_ID_BYTES_MAX)?;
     let key = format!("{JOBS}{job_id}");
     let Some(job) = find_job(transaction, key.as_bytes())? else {
         let problem = format!(

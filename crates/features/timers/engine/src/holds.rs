@@ -10,7 +10,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::filter;
-use crate::jobs::drop_token;
+use crate::jobs::{drop_token, nonzero_hash};
 
 /// All holds of a cluster at one moment. The default holds nothing.
 #[derive(Debug, Default)]
@@ -111,9 +111,7 @@ impl Holds {
         }
 
         if !holds.is_empty() {
-            let mut first_bytes = [0; size_of::<u64>()];
-            first_bytes.copy_from_slice(&hasher.finalize()[..size_of::<u64>()]);
-            holds.fingerprint = u64::from_be_bytes(first_bytes).max(1);
+            holds.fingerprint = nonzero_hash(hasher);
         }
         holds
     }

@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use crate::attempts::shortened;
 use crate::changes::is_valid_id;
 use crate::names::{self, library_of};
-use crate::{ATTEMPTS_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, is_deletion_request};
+use crate::{ATTEMPTS_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, check_length, is_deletion_request};
 
 const MARK_BYTES: usize = 16;
 /// Maximum size of an encoded value. A value's own limit does not count the encoding.
@@ -59,19 +59,14 @@ pub fn check_imported(timer: &v1::Timer) -> Result<(), Failure> {
     };
     check_owners(id, &timer.key)?;
     let name = given_name(&id.name);
-    Failure::check_size(Reason::InvalidField, "name", name.len(), NAME_BYTES_MAX)?;
+    check_length("name", name, NAME_BYTES_MAX)?;
     if !timer.set_by.is_empty() && !is_name(&timer.set_by) {
         let problem = "must be empty, or the name of a library";
         return Err(Failure::invalid_field("set_by", problem));
     }
 
     let procedure = &timer.procedure;
-    Failure::check_size(
-        Reason::InvalidField,
-        "procedure",
-        procedure.len(),
-        PROCEDURE_BYTES_MAX,
-    )?;
+    check_length("procedure", procedure, PROCEDURE_BYTES_MAX)?;
     if ProcedureName::parse(procedure)?.version.is_some() {
         return Err(Failure::invalid_field(
             "procedure",

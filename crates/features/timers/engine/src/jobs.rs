@@ -34,9 +34,14 @@ pub fn drop_token(job: &StoredTimerJob) -> u64 {
     let mut hasher = Sha256::new();
     hasher.update(job.began_at_ms.to_be_bytes());
     hasher.update(request.job_id.as_bytes());
+    nonzero_hash(hasher)
+}
+
+/// Returns the first bytes of a hash as a number that is never 0. Shards store such numbers.
+pub(crate) fn nonzero_hash(hasher: Sha256) -> u64 {
     let mut first_bytes = [0; size_of::<u64>()];
     first_bytes.copy_from_slice(&hasher.finalize()[..size_of::<u64>()]);
-    u64::from_be_bytes(first_bytes).max(NO_DROP + 1)
+    u64::from_be_bytes(first_bytes).max(1)
 }
 
 /// Returns a job after it has ended early.

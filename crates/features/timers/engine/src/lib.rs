@@ -39,6 +39,8 @@ mod lua;
 mod names;
 mod setting;
 
+use cirrus_proto::{Failure, Reason};
+
 pub use self::attempts::fail;
 pub use self::census::census;
 pub use self::changes::{change, check_change, note_origin_of_written_after, spare_written_after};
@@ -63,3 +65,8 @@ pub const NAME_BYTES_MAX: usize = 256;
 pub const ATTEMPTS_MAX: u32 = 20;
 /// Maximum number of timers in a page of a list, and in a change.
 pub const PAGE_SIZE_MAX: usize = 1000;
+
+/// Fails with INVALID_FIELD if a field's value has more than `bytes_max` bytes.
+fn check_length(field: &str, value: impl AsRef<[u8]>, bytes_max: usize) -> Result<(), Failure> {
+    Failure::check_size(Reason::InvalidField, field, value.as_ref().len(), bytes_max)
+}

@@ -9,11 +9,11 @@ use cirrus_kv::Transaction;
 use cirrus_kv::tables::timer_keys::record_key;
 use cirrus_kv::timers::{QUALIFIED, Timer, decode};
 use cirrus_kv::users::DELETION_TIMER;
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StoredTimer, Table};
 use cirrus_proto::v1::TimerId;
-use cirrus_proto::{Failure, Reason};
 
-use crate::NAME_BYTES_MAX;
+use crate::{NAME_BYTES_MAX, check_length};
 
 /// Where a timer is to be stored.
 pub(crate) struct Place {
@@ -52,7 +52,7 @@ pub(crate) fn check(name: &[u8]) -> Result<(), Failure> {
     if name.is_empty() {
         return Err(Failure::invalid_field("name", "must not be empty"));
     }
-    Failure::check_size(Reason::InvalidField, "name", name.len(), NAME_BYTES_MAX)
+    check_length("name", name, NAME_BYTES_MAX)
 }
 
 /// Returns a library's timer of a name.

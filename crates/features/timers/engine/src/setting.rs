@@ -52,16 +52,6 @@ pub struct Setter<'a> {
     pub check_level: &'a dyn Fn() -> Result<(), Failure>,
 }
 
-impl<'a> Setter<'a> {
-    /// Returns a library in a cluster whose nodes all have this version.
-    pub fn new(library: &'a str) -> Self {
-        Setter {
-            library,
-            check_level: &|| Ok(()),
-        }
-    }
-}
-
 /// Sets a timer for the user of the call's key, in place of the library's timer with the same name.
 /// A time in the past stands for now.
 ///

@@ -134,7 +134,12 @@ impl Timers {
                 timers,
                 action: request.action,
             };
-            changes.push(self.change_user(user, change, drop_token, deadline));
+            let kind = command::Kind::ChangeTimers(ChangeUserTimers {
+                user: user.clone(),
+                request: Some(change),
+                drop_token,
+            });
+            changes.push(self.execute_for(user, kind, deadline));
         }
 
         let counts: Vec<u32> = futures::stream::iter(changes)
@@ -142,22 +147,6 @@ impl Timers {
             .try_collect()
             .await?;
         Ok(counts.iter().sum())
-    }
-
-    /// Changes one user's timers in one command. Returns how many have changed.
-    async fn change_user(
-        &self,
-        user: Bytes,
-        request: ChangeTimersRequest,
-        drop_token: u64,
-        deadline: Instant,
-    ) -> Result<u32, Failure> {
-        let kind = command::Kind::ChangeTimers(ChangeUserTimers {
-            user: user.clone(),
-            request: Some(request),
-            drop_token,
-        });
-        self.execute_for(&user, kind, deadline).await
     }
 
     /// Stores exported timers and messages of one user, all or none.
@@ -178,18 +167,18 @@ impl Timers {
             user: user.clone(),
             request: Some(request),
         });
-        let stored = self.execute_for(&user, kind, deadline).await?;
+        let stored = self.execute_for(user, kind, deadline).await?;
         Ok(ImportTimersResponse { stored })
     }
 
     /// Runs a command in a user's shard. Returns how many timers and messages it has changed.
     async fn execute_for(
         &self,
-        user: &[u8],
+        user: Bytes,
         kind: command::Kind,
         deadline: Instant,
     ) -> Result<u32, Failure> {
-        let shard_id = self.path.router.shard_of(user)?;
+        let shard_id = self.path.router.shard_of(&user)?;
         let command = Command::own(kind);
         let may_forward = true;
         let executed = self

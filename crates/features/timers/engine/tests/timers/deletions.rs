@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::Table;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{ImportTimersRequest, LuaValue, TimerState};
 use cirrus_proto::{Failure, Reason};
-use cirrus_timer_engine::{self as timers, HandlerCall, Setter};
+use cirrus_timer_engine::{self as timers, HandlerCall};
 
 fn new_shard() -> MemoryShard {
     MemoryShard::starting_at(1000, Limits::DEFAULT)
@@ -27,7 +27,7 @@ fn set(shard: &mut MemoryShard, name: Bytes) -> Result<(), Failure> {
         value: LuaValue::nil(),
         spared_by: Vec::new(),
     };
-    shard.try_run(|tx| timers::set(tx, Setter::new("post"), name, 2000, call))
+    shard.try_run(|tx| timers::set(tx, crate::set_by("post"), name, 2000, call))
 }
 
 #[test]

@@ -172,7 +172,7 @@ impl Planned {
         let name = Bytes::from(number.to_string());
         shard
             .memory
-            .try_run(|tx| timers::set(tx, timers::Setter::new(self.library), name, 0, call))
+            .try_run(|tx| timers::set(tx, crate::set_by(self.library), name, 0, call))
             .unwrap();
     }
 

@@ -37,15 +37,7 @@ impl Shard {
 
     fn set(&mut self, key: &'static str, name: &'static str, at_ms: u64) {
         self.memory
-            .run(|tx| {
-                timers::set(
-                    tx,
-                    timers::Setter::new("l"),
-                    name.into(),
-                    at_ms,
-                    call(key, name),
-                )
-            })
+            .run(|tx| timers::set(tx, crate::set_by("l"), name.into(), at_ms, call(key, name)))
             .unwrap();
     }
 
@@ -273,7 +265,7 @@ fn a_user_is_limited_in_bytes_and_in_number() {
             shard.memory.run(|tx| {
                 timers::set(
                     tx,
-                    timers::Setter::new("l"),
+                    crate::set_by("l"),
                     name.to_string().into(),
                     2000,
                     make(),

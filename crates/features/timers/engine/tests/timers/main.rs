@@ -7,3 +7,13 @@ mod laws;
 mod life_cycle;
 mod names;
 mod restores;
+
+use cirrus_timer_engine::Setter;
+
+/// Returns a library in a cluster whose nodes all have this version.
+fn set_by(library: &str) -> Setter<'_> {
+    Setter {
+        library,
+        check_level: &|| Ok(()),
+    }
+}

@@ -37,7 +37,7 @@ fn times(shard: &MemoryShard) -> Vec<u64> {
 /// Imports the timer of the library `trial` as version 0.4 has stored it, without its setter.
 fn import_old_timer(shard: &mut MemoryShard, at_ms: u64) {
     let mut source = MemoryShard::default();
-    set(&mut source, Setter::new("trial"), at_ms).unwrap();
+    set(&mut source, crate::set_by("trial"), at_ms).unwrap();
     let timer = Timer {
         set_by: String::new(),
         exported_at_ms: 1,
@@ -56,10 +56,10 @@ fn import_old_timer(shard: &mut MemoryShard, at_ms: u64) {
 fn a_timer_of_version_0_4_is_replaced_only_by_its_handlers_library() {
     let mut shard = MemoryShard::default();
     import_old_timer(&mut shard, 10);
-    set(&mut shard, Setter::new("cart"), 20).unwrap();
+    set(&mut shard, crate::set_by("cart"), 20).unwrap();
     assert_eq!(times(&shard), [10, 20]);
 
-    set(&mut shard, Setter::new("trial"), 30).unwrap();
+    set(&mut shard, crate::set_by("trial"), 30).unwrap();
     assert_eq!(times(&shard), [20, 30]);
 }
 
@@ -79,7 +79,7 @@ fn a_timer_of_version_0_4_can_be_cancelled_by_whichever_library_has_set_it() {
 #[test]
 fn an_import_replaces_only_the_same_librarys_timer() {
     let mut shard = MemoryShard::default();
-    set(&mut shard, Setter::new("cart"), 10).unwrap();
+    set(&mut shard, crate::set_by("cart"), 10).unwrap();
     import_old_timer(&mut shard, 20);
     import_old_timer(&mut shard, 30);
     assert_eq!(times(&shard), [10, 30]);

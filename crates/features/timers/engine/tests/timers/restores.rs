@@ -62,7 +62,7 @@ fn perform(shard: &mut MemoryShard, user: &'static str, operation: &Operation) {
             let call = call(user, Bytes::new());
             timers::set(
                 transaction,
-                timers::Setter::new("l"),
+                crate::set_by("l"),
                 name,
                 now_ms + delay_ms,
                 call,
@@ -141,7 +141,7 @@ fn many_timers_travel_as_differences_which_a_change_in_between_makes_void() {
         let call = call("ada", vec![b'x'; 60_000].into());
         let name = number.to_string().into();
         shard
-            .run(|transaction| timers::set(transaction, timers::Setter::new("l"), name, 5000, call))
+            .run(|transaction| timers::set(transaction, crate::set_by("l"), name, 5000, call))
             .unwrap();
     };
     for number in 0..20 {
