@@ -28,6 +28,14 @@ pub fn slot(key: &[u8]) -> u16 {
     crc16(routing_key(key)) % SLOT_COUNT
 }
 
+/// Returns the slot of [`key_of_user`]. It allocates only for a name that cannot be a hash tag.
+pub fn slot_of_user(user: &[u8]) -> u16 {
+    if user.is_empty() || user.contains(&b'}') {
+        return slot(&key_of_user(user));
+    }
+    crc16(user) % SLOT_COUNT
+}
+
 /// Returns the shard that holds a slot, if the slots are distributed evenly over `shard_count` data
 /// shards. Data shards are numbered from 1; shard 0 is the catalog.
 pub fn shard_of_slot(slot: u16, shard_count: u32) -> u32 {
@@ -87,6 +95,14 @@ mod tests {
     #[test]
     fn crc_matches_the_published_check_value() {
         assert_eq!(crc16(b"123456789"), 0x31C3);
+    }
+
+    #[test]
+    fn a_user_is_in_the_slot_of_its_key() {
+        for user in ["ada", "", "{", "}", "{ada}", "a{d", "a}d", "}ada"] {
+            let user = user.as_bytes();
+            assert_eq!(slot_of_user(user), slot(&key_of_user(user)), "{user:?}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use crate::Failure;
 use crate::internal::v1::StoredLayout;
-use crate::routing::slot;
+use crate::routing::{slot, slot_of_user};
 use crate::v1::{SlotRange, Split};
 
 /// Maximum number of data shards. More shards would need too many threads and files on a node.
@@ -106,6 +106,12 @@ impl ShardMap {
     /// Returns the shard that holds a key.
     pub fn shard_of(&self, key: &[u8]) -> u32 {
         let (shard_id, _) = self.find(slot(key).into());
+        shard_id
+    }
+
+    /// Returns the shard that holds a user's databases, and all keys with the hash tag `{user}`.
+    pub fn shard_of_user(&self, user: &[u8]) -> u32 {
+        let (shard_id, _) = self.find(slot_of_user(user).into());
         shard_id
     }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::internal::v1::OwnSlots;
-use crate::routing::{SLOT_COUNT, key_of_user, slot, slots_of_shard};
+use crate::routing::{SLOT_COUNT, slot, slot_of_user, slots_of_shard};
 use crate::v1::SlotRange;
 use crate::{Failure, Reason, SHARD_COUNT_METADATA};
 
@@ -16,16 +16,19 @@ impl SlotRange {
 
     /// Returns the one slot of a key.
     pub fn of_key(key: &[u8]) -> SlotRange {
-        let slot = slot(key).into();
-        SlotRange {
-            first: slot,
-            last: slot,
-        }
+        SlotRange::only(slot(key))
     }
 
     /// Returns the one slot of a user's databases.
     pub fn of_user(user: &[u8]) -> SlotRange {
-        SlotRange::of_key(&key_of_user(user))
+        SlotRange::only(slot_of_user(user))
+    }
+
+    fn only(slot: u16) -> SlotRange {
+        SlotRange {
+            first: slot.into(),
+            last: slot.into(),
+        }
     }
 
     /// Returns the slots with which a data shard begins in a new cluster of `shard_count` shards.

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
-use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::Usage;
 use cirrus_replication::Shard;
 use cirrus_routing::RequestPath;
@@ -146,7 +145,7 @@ impl UsageMeter {
         let map = self.path.router.shard_map()?;
         // A name with a closing brace has its key in one slot, and its databases in another.
         users.retain(|user| {
-            map.shard_of(user) == shard.id() || map.shard_of(&key_of_user(user)) == shard.id()
+            map.shard_of(user) == shard.id() || map.shard_of_user(user) == shard.id()
         });
         if users.is_empty() {
             return Ok(());
@@ -201,7 +200,7 @@ impl UsageMeter {
         let stored = self.path.evaluators.stored();
         stored.visit(|shard_id, user, stored_bytes| {
             // After a split, both shards have the data for a while.
-            if !is_wanted(user) || map.shard_of(&key_of_user(user)) != shard_id {
+            if !is_wanted(user) || map.shard_of_user(user) != shard_id {
                 return;
             }
             match active.get_mut(user) {

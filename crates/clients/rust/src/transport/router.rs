@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
+use cirrus_proto::ShardMap;
 use cirrus_proto::feature_level::{self, ClusterLevel};
 use cirrus_proto::v1::{StatusRequest, StatusResponse};
-use cirrus_proto::{ShardMap, routing};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::HeaderValue;
@@ -83,7 +83,7 @@ impl Table {
     fn shard(&self, route: Route<'_>) -> Option<usize> {
         match route {
             Route::Key(key) => Some(self.map.as_ref()?.shard_of(key) as usize),
-            Route::User(user) => self.shard(Route::Key(&routing::key_of_user(user))),
+            Route::User(user) => Some(self.map.as_ref()?.shard_of_user(user) as usize),
             Route::Catalog => Some(0),
             Route::Any => None,
         }

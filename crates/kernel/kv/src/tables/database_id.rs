@@ -51,7 +51,7 @@ impl DatabaseId {
     /// Returns the hash slot that determines the database's shard. It is the slot of all keys with
     /// the hash tag `{user}`.
     pub fn slot(&self) -> u16 {
-        routing::slot(&routing::key_of_user(&self.user))
+        routing::slot_of_user(&self.user)
     }
 }
 

@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use cirrus_kv::slots_of_command;
 use cirrus_proto::internal::v1::{Command, StoredLayout};
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, ShardMap, routing};
+use cirrus_proto::{Failure, ShardMap};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -62,7 +62,7 @@ impl Router {
     /// # Errors
     /// NOT_READY before the node belongs to a cluster.
     pub fn shard_of_user(&self, user: &[u8]) -> Result<u32, Failure> {
-        self.shard_of(&routing::key_of_user(user))
+        Ok(self.map()?.load().shard_of_user(user))
     }
 
     /// Returns a command's home: the shard of its first key, or else of its first database.

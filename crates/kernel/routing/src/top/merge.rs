@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use cirrus_diagnosis::{NAME_BYTES_MAX, Tally};
 use cirrus_proto::ShardMap;
 use cirrus_proto::internal::v1::{NodeActivity, NodeLockWait, NodeTop};
-use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::TopResponse;
 
 /// Adds the reports up, and keeps the first `limit` entries of each list.
@@ -73,12 +72,12 @@ pub(super) fn name_shards(response: &mut TopResponse, map: &ShardMap) {
     }
     for user in &mut response.users {
         if is_whole(&user.name) {
-            user.shard_id = map.shard_of(&key_of_user(&user.name));
+            user.shard_id = map.shard_of_user(&user.name);
         }
     }
     for activity in &mut response.activities {
         if activity.shard_id == 0 && is_whole(&activity.user) {
-            activity.shard_id = map.shard_of(&key_of_user(&activity.user));
+            activity.shard_id = map.shard_of_user(&activity.user);
         }
     }
 }
