@@ -39,9 +39,6 @@ pub struct Invocation<'a> {
     pub handlers: Option<&'a dyn Handlers>,
     /// If set, records the call's operations.
     pub trace: Option<&'a Trace>,
-    /// Whether the call's writes will be discarded. If so, changes to the extension's state are
-    /// undone, too.
-    pub dry_run: bool,
     /// Maximum CPU time, if it is less than the call's limit. After that, or after ten times as
     /// much elapsed time, the call fails with CALL_TIMEOUT. Set this if other tasks are waiting for
     /// the call's thread.

@@ -21,16 +21,15 @@
 //! ```
 //!
 //! Invariants:
-//! - Calls share only what they store: keys, databases, and the extension's state in the leader's
-//!   memory. All objects that calls have in common are read-only, or it is proved that those calls
-//!   cannot change them.
+//! - Calls share only what they store: keys and databases. All objects that calls have in common
+//!   are read-only, or it is proved that those calls cannot change them.
 //! - Every call ends. Luau interrupts the script regularly to check its CPU time. Once the call has
 //!   used up its limit, every interrupt raises an error, so `pcall` cannot keep the call alive. A
 //!   call's memory, result and writes are limited, too.
 //! - A call can be watched and killed from other threads ([`CallControl`]). Once a kill is
 //!   accepted, the call always fails.
-//! - A call writes only through its `Transaction` and to that state. If it fails, the caller
-//!   discards the transaction and the runtime undoes the changes to the state, so nothing remains.
+//! - A call writes only through its `Transaction`. If it fails, the caller discards that, so
+//!   nothing remains.
 //! - A script can only access the keys and databases that its [`KeyScope`] allows.
 //!
 //! A call may use the clock and random numbers, unlike in systems that run scripts on every

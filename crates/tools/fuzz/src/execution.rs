@@ -106,7 +106,6 @@ fn call_each_function(arguments: Arguments<'_>) {
             strict_returns: true,
             handlers: None,
             trace: None,
-            dry_run: false,
             patience: None,
         };
         let outcome =

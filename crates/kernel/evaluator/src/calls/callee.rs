@@ -138,10 +138,7 @@ impl<'r> Callee<'r> {
             candidate,
         };
         let is_thread_shared = false;
-        let invocation = Invocation {
-            dry_run: true,
-            ..self.invocation(request, &handlers, None, is_thread_shared)
-        };
+        let invocation = self.invocation(request, &handlers, None, is_thread_shared);
 
         let mut databases = CallDatabases::new(databases, &self.found);
         runtime.call(invocation, transaction, scope, Some(&mut databases))
@@ -242,7 +239,6 @@ impl<'r> Callee<'r> {
                 && matches!(self.principal, Principal::Client(_)),
             handlers: Some(handlers),
             trace,
-            dry_run: request.dry_run,
             patience: is_thread_shared.then_some(SHARED_THREAD_TIME_MAX),
         }
     }

@@ -94,8 +94,7 @@ impl CallRunner {
     }
 
     /// Switches to another shard for the next calls. Only runtimes for read-only calls do this.
-    /// They keep no data from any shard, since read-only calls cannot use Tokyo Tyrant's stash, a
-    /// map in the runtime's memory.
+    /// They keep no data from any shard.
     pub(crate) fn serve(&mut self, shard_id: u32) {
         self.shard_id = shard_id;
         self.lines.serve(shard_id);

@@ -226,7 +226,6 @@ impl Shard {
             strict_returns: true,
             trace: self.trace.as_ref(),
             handlers: None,
-            dry_run: self.dry_run,
             patience: self.patience,
         };
         let databases = self

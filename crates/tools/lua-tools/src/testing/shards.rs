@@ -350,7 +350,6 @@ impl<'a> Shards<'a> {
             typed_result: request.typed_result,
             strict_returns: timer.is_none(),
             trace: Some(trace),
-            dry_run: false,
             patience: None,
         };
         let mut call_databases = self.databases.as_mut().map(|store| store.begin_call());

@@ -115,7 +115,6 @@ impl Shard {
                 strict_returns: true,
                 trace: None,
                 handlers: None,
-                dry_run: false,
                 patience: None,
             };
             let scope = AnyKey;
