@@ -222,8 +222,9 @@ impl<'a> Iterator for Tokens<'a> {
     }
 }
 
+/// SQLite allows every character beyond ASCII in a name without quotes.
 fn is_word_character(character: char) -> bool {
-    character.is_alphanumeric() || character == '_' || character == '$'
+    !character.is_ascii() || character.is_alphanumeric() || character == '_' || character == '$'
 }
 
 /// Returns the length up to the closing quote. A doubled quote does not close the string.
@@ -278,6 +279,13 @@ mod tests {
         );
         assert_eq!(columns[3].text, "`tick` DEFAULT (1 + (2 * 3))");
         assert_eq!(columns[8].text, "g AS (id * 2) STORED");
+    }
+
+    #[test]
+    fn a_name_without_quotes_may_have_symbols_beyond_ascii() {
+        let columns = column_definitions("CREATE TABLE t(price_€ INT, °c REAL)").unwrap();
+        let names: Vec<&str> = columns.iter().map(|column| &column.name[..]).collect();
+        assert_eq!(names, ["price_€", "°c"]);
     }
 
     #[test]
