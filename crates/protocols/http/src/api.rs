@@ -43,11 +43,7 @@ const CONSISTENCY: Parameter = (
     "Read consistency: `linearizable` (the default), `lease` or `stale`.",
 );
 const RANGE: [Parameter; 3] = [
-    (
-        "prefix",
-        "string",
-        "Watches only the keys with this prefix.",
-    ),
+    ("prefix", "string", "Only the keys with this prefix."),
     ("start", "string", "The start of the range (inclusive)."),
     ("end", "string", "The end of the range (exclusive)."),
 ];
