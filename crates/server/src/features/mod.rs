@@ -31,7 +31,7 @@ use cirrus_releases::Releases;
 use cirrus_routing::RequestPath;
 use cirrus_security_admin::{AuditLog, Security};
 use cirrus_sql_service::SqlService;
-use cirrus_timers::{TimerMonitor, Timers};
+use cirrus_timers::Timers;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -66,7 +66,6 @@ pub(crate) async fn start_node(
 /// The parts that report to the node's status, and so are built before the control plane.
 struct HealthReporters {
     timers: Arc<Timers>,
-    timer_monitor: Arc<TimerMonitor>,
     security: Arc<Security>,
     archivers: Arc<Archivers>,
 }
@@ -85,7 +84,6 @@ impl HealthReporters {
         let stores = config.stores.clone();
         HealthReporters {
             archivers: Archivers::new(stores, path),
-            timer_monitor: TimerMonitor::new(path),
             timers,
             security,
         }
@@ -95,7 +93,7 @@ impl HealthReporters {
         vec![
             self.security.state().clone(),
             self.archivers.clone(),
-            self.timer_monitor.clone(),
+            self.timers.clone(),
         ]
     }
 }
@@ -108,7 +106,6 @@ pub(crate) struct Features {
     redis: Arc<RedisFeature>,
     redis_peers: Arc<RedisPeers>,
     timers: Arc<Timers>,
-    timer_monitor: Arc<TimerMonitor>,
     releases: Arc<Releases>,
     history: Arc<History>,
 }
@@ -123,7 +120,6 @@ impl Features {
     ) -> Features {
         let HealthReporters {
             timers,
-            timer_monitor,
             security,
             archivers,
         } = reporters;
@@ -165,7 +161,6 @@ impl Features {
             redis,
             redis_peers,
             timers,
-            timer_monitor,
             releases,
             history,
         }
@@ -178,7 +173,6 @@ impl Features {
         self.security.start(tasks);
         self.sql.start(path, jobs, tasks);
         self.timers.start(path, jobs, tasks);
-        self.timer_monitor.start(tasks);
         self.releases.start(tasks);
         self.history.start(path, jobs, tasks);
         cirrus_backfills::start(path, jobs, tasks);

@@ -25,16 +25,17 @@ use cirrus_proto::v1::JobKind;
 use cirrus_routing::RequestPath;
 
 pub use self::evaluation::TimerFeature;
-pub use self::monitor::TimerMonitor;
+use self::monitor::Census;
 use self::runner::TimerRunner;
 pub use self::service::Timers;
 
 impl Timers {
-    /// Starts the tasks that run the due timers and messages, and the jobs that change them.
+    /// Starts the tasks that run the due timers and messages, change many, and count the failed.
     pub fn start(self: &Arc<Self>, path: &RequestPath, jobs: &Jobs, tasks: &Tasks) {
         tasks.start(TimerRunner::new(path));
         jobs.run(self, tasks);
         jobs.show(self, Action::Upload, &[JobKind::Timers]);
+        tasks.start(Census(self.clone()));
     }
 
     /// Registers the methods about timers and messages.

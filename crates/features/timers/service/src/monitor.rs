@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cirrus_control_plane::{HealthSource, add_timer_counts};
-use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, log_failure};
+use cirrus_platform::tasks::{Cadence, Next, Task, log_failure};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{NodeDetails, TimerHealth};
-use cirrus_routing::RequestPath;
 use cirrus_timer_engine as engine;
 use cirrus_timer_engine::TimerControls;
-use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::Timers;
 
 /// A job that has been running for longer is reported.
 const JOB_MS_MAX: u64 = 10_000;
 /// The pause after a count is at least this many times as long as the count has taken.
 const PAUSE_FACTOR: u32 = 20;
 
-fn describe_metrics() {
+pub(crate) fn describe_metrics() {
     metrics::describe_gauge!(
         "cirrus_timers_stuck",
         "Timers and messages that have `failed` permanently, keep `retrying`, or were `paused` by \
@@ -39,28 +39,7 @@ fn describe_metrics() {
     );
 }
 
-/// Knows what is wrong with the timers and messages of the shards that this node leads.
-pub struct TimerMonitor {
-    path: RequestPath,
-    /// The last count of each shard that has ever had a failure.
-    counts: Mutex<BTreeMap<u32, TimerHealth>>,
-}
-
-impl TimerMonitor {
-    /// Creates a monitor that counts nothing until it is started.
-    pub fn new(path: &RequestPath) -> Arc<Self> {
-        describe_metrics();
-        Arc::new(TimerMonitor {
-            path: path.clone(),
-            counts: Mutex::default(),
-        })
-    }
-
-    /// Starts the task that counts.
-    pub fn start(self: &Arc<Self>, tasks: &Tasks) {
-        tasks.start(Census(self.clone()));
-    }
-
+impl Timers {
     /// Returns the sum of the last counts, with the cluster's pauses and jobs as they are now.
     fn health(&self) -> TimerHealth {
         let mut health = TimerHealth::default();
@@ -123,7 +102,7 @@ impl TimerMonitor {
     }
 }
 
-impl HealthSource for TimerMonitor {
+impl HealthSource for Timers {
     fn describe(&self, details: &mut NodeDetails) {
         let health = self.health();
         if health != TimerHealth::default() {
@@ -132,7 +111,8 @@ impl HealthSource for TimerMonitor {
     }
 }
 
-struct Census(Arc<TimerMonitor>);
+/// The task that counts.
+pub(crate) struct Census(pub(crate) Arc<Timers>);
 
 impl Task for Census {
     const NAME: &str = "counting failed timers";

@@ -12,11 +12,12 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::v1::{
     ChangeTimersRequest, ChangeTimersResponse, ImportTimersRequest, ImportTimersResponse,
-    ListTimersRequest, ListTimersResponse, Timer,
+    ListTimersRequest, ListTimersResponse, Timer, TimerHealth,
 };
 use cirrus_routing::RequestPath;
 use cirrus_timer_engine::{self as engine, NO_DROP, TimerControls};
 use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -25,15 +26,21 @@ const ASKED_AT_ONCE: usize = 32;
 /// A page takes no further timer once it has this size.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Lists, retries, drops, pauses and imports timers and messages.
+/// Lists, retries, drops, pauses and imports timers and messages, and reports their health.
 pub struct Timers {
     pub(crate) path: RequestPath,
+    /// The last census of each shard that has ever had a failure.
+    pub(crate) counts: Mutex<BTreeMap<u32, TimerHealth>>,
 }
 
 impl Timers {
     /// Creates the service. Nothing runs until [`Self::start`].
     pub fn new(path: &RequestPath) -> Arc<Self> {
-        Arc::new(Timers { path: path.clone() })
+        crate::monitor::describe_metrics();
+        Arc::new(Timers {
+            path: path.clone(),
+            counts: Mutex::default(),
+        })
     }
 
     /// Returns one page. All shards list from the same key on, so a token stays valid through
