@@ -280,21 +280,21 @@ TOPICS: dict[str, list[Setting | Fixed]] = {
         ),
         Fixed(
             "Maximum payload of a timer or message",
-            Constant("kernel/kv/src/timers/mod.rs", "VALUE_BYTES_MAX"),
+            Constant("features/timers/engine/src/lib.rs", "VALUE_BYTES_MAX"),
             BYTES,
             "VALUE_TOO_LARGE",
             "Store larger data under a key, and pass that key.",
         ),
         Fixed(
             "Maximum length of a timer's name",
-            Constant("kernel/kv/src/timers/mod.rs", "NAME_BYTES_MAX"),
+            Constant("features/timers/engine/src/lib.rs", "NAME_BYTES_MAX"),
             BYTES,
             "",
             "`timer.set` raises an error for a longer name.",
         ),
         Fixed(
             "Maximum attempts of a timer or message",
-            Constant("kernel/kv/src/timers/mod.rs", "ATTEMPTS_MAX"),
+            Constant("features/timers/engine/src/lib.rs", "ATTEMPTS_MAX"),
             COUNT,
             "",
             "After this many failures, Cirrus stops retrying. See docs/procedures/timers.md.",
@@ -542,7 +542,7 @@ TOPICS: dict[str, list[Setting | Fixed]] = {
         ),
         Fixed(
             "Maximum concurrent reads of the past",
-            Constant("features/history/service/src/operations/mod.rs", "READS_OF_THE_PAST_MAX"),
+            Constant("features/history/service/src/history.rs", "READS_OF_THE_PAST_MAX"),
             COUNT,
             "TOO_MANY_REQUESTS",
             "The limit applies to the node that receives the reads.",
