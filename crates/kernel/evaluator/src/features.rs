@@ -162,7 +162,7 @@ pub trait StatelessFeature: Sync {
         None
     }
 
-    /// Amends what the restore of a user has written since `start`.
+    /// Amends what a restore has written since `start`, if it has replaced a user's timers.
     fn finish_restore(
         &self,
         _evaluator: &ShardEvaluator,

@@ -191,9 +191,9 @@ impl ShardEvaluator {
                 }
                 if let Some(restored_timers) = &restored.timers {
                     timers::restore::replace(user, restored_timers, transaction)?;
-                }
-                for feature in self.stateless_features {
-                    feature.finish_restore(self, transaction, before)?;
+                    for feature in self.stateless_features {
+                        feature.finish_restore(self, transaction, before)?;
+                    }
                 }
 
                 // A run that has met a lock is repeated later.
