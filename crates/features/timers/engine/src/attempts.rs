@@ -25,24 +25,23 @@ const ELLIPSIS: char = '…';
 /// Records a failure of the handler, and schedules the next attempt, or gives up after too many. A
 /// transient failure does not count as an attempt. Nor does a full queue, which only needs time to
 /// deliver.
-pub fn fail(timer: &Timer, transaction: &mut Transaction<'_>, failure: Failure) -> TimerOutcome {
+pub fn fail(timer: Timer, transaction: &mut Transaction<'_>, failure: Failure) -> TimerOutcome {
     let counts_as_attempt = failure.is_permanent() && failure.reason != Reason::TimersFull;
     let now_ms = transaction.now_ms();
 
-    let mut stored = timer.stored.clone();
-    if stored.failure.is_none() {
-        stored.failing_since_ms = now_ms;
-    }
-    stored.failure = Some(shortened(failure.into()));
-    stored.state = TimerState::Retrying.into();
+    timer.update(transaction, |stored| {
+        if stored.failure.is_none() {
+            stored.failing_since_ms = now_ms;
+        }
+        stored.failure = Some(shortened(failure.into()));
+        stored.state = TimerState::Retrying.into();
 
-    let outcome = if counts_as_attempt {
-        count_attempt(&mut stored, now_ms)
-    } else {
-        postpone(&mut stored, now_ms)
-    };
-    timer.update(transaction, stored);
-    outcome
+        if counts_as_attempt {
+            count_attempt(stored, now_ms)
+        } else {
+            postpone(stored, now_ms)
+        }
+    })
 }
 
 /// Counts a failed attempt, and sets the time of the next one, unless it was the last.
@@ -71,22 +70,20 @@ fn postpone(stored: &mut StoredTimer, now_ms: u64) -> TimerOutcome {
 
 /// Forgets a timer's failures, and makes it wait like a new one. A message that is not the first of
 /// its queue becomes due only after the earlier ones.
-pub(crate) fn retry(timer: &Timer, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+pub(crate) fn retry(timer: Timer, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let due_at_ms = match queue_of(transaction, &timer.id)? {
         Some(queue) if queue.first_sequence != timer.id.sequence => NOT_DUE,
         Some(_) => transaction.now_ms(),
         None => timer.stored.at_ms.max(transaction.now_ms()),
     };
 
-    let waiting = StoredTimer {
-        state: TimerState::Waiting.into(),
-        attempts: 0,
-        failure: None,
-        failing_since_ms: 0,
-        due_at_ms,
-        ..timer.stored.clone()
-    };
-    timer.update(transaction, waiting);
+    timer.update(transaction, |stored| {
+        stored.state = TimerState::Waiting.into();
+        stored.attempts = 0;
+        stored.failure = None;
+        stored.failing_since_ms = 0;
+        stored.due_at_ms = due_at_ms;
+    });
     Ok(())
 }
 

@@ -74,7 +74,7 @@ pub fn change(
             timer.remove(transaction)?;
             changed += 1;
         } else if timer.stored.state() != TimerState::Waiting {
-            attempts::retry(&timer, transaction)?;
+            attempts::retry(timer, transaction)?;
             changed += 1;
         }
     }
@@ -119,9 +119,7 @@ pub fn spare_written_after(
     }
 
     for timer in stored_after(transaction, savepoint)? {
-        let mut stored = timer.stored.clone();
-        stored.spared_by = drop_tokens.clone();
-        timer.update(transaction, stored);
+        timer.update(transaction, |stored| stored.spared_by = drop_tokens.clone());
     }
     Ok(())
 }
@@ -141,9 +139,9 @@ pub fn note_origin_of_written_after(
         let is_repetition =
             timer.trigger() == Trigger::Timer && timer.stored.procedure == origin.stored.procedure;
         if !is_repetition {
-            let mut stored = timer.stored.clone();
-            stored.origin_created_at_ms = origin.waiting_since_ms();
-            timer.update(transaction, stored);
+            timer.update(transaction, |stored| {
+                stored.origin_created_at_ms = origin.waiting_since_ms()
+            });
         }
     }
     Ok(())

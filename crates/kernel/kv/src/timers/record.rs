@@ -189,11 +189,8 @@ impl Timer {
 
         // A message that is set aside stays so until somebody retries it.
         if !is_set_aside(next.stored.state()) {
-            let due = StoredTimer {
-                due_at_ms: transaction.now_ms(),
-                ..next.stored.clone()
-            };
-            next.update(transaction, due);
+            let now_ms = transaction.now_ms();
+            next.update(transaction, |stored| stored.due_at_ms = now_ms);
         }
         Ok(())
     }
@@ -217,16 +214,19 @@ impl Timer {
         Ok(None)
     }
 
-    /// Replaces its record, and its entries in the indexes. The procedure, the key and the value
+    /// Changes its record, and its entries in the indexes. The procedure, the key and the value
     /// must stay, since the user's sums count them.
-    pub fn update(&self, transaction: &mut Transaction<'_>, stored: StoredTimer) {
-        let id = self.id.clone();
-        let updated = Timer { id, stored };
-        debug_assert_eq!(updated.bytes(), self.bytes());
-
+    pub fn update<R>(
+        mut self,
+        transaction: &mut Transaction<'_>,
+        change: impl FnOnce(&mut StoredTimer) -> R,
+    ) -> R {
         self.remove_from_indexes(transaction);
-        updated.add_to_indexes(transaction);
-        write(transaction, record_key(&self.id), Some(updated.stored));
+        let outcome = change(&mut self.stored);
+
+        self.add_to_indexes(transaction);
+        write(transaction, record_key(&self.id), Some(self.stored));
+        outcome
     }
 
     /// Returns the time since which it has been waiting, itself or as the one from which it stems.

@@ -170,7 +170,7 @@ impl<'a> Shards<'a> {
             self.handler_failure = Some(handler_failure(&timer, &failure));
         }
         self.memory
-            .run(|transaction| timers::fail(&timer, transaction, failure));
+            .run(|transaction| timers::fail(timer, transaction, failure));
         Ok(())
     }
 

@@ -92,7 +92,7 @@ impl Shard {
     }
 
     fn fail(&mut self, timer: Timer, failure: Failure) -> TimerOutcome {
-        self.memory.run(|tx| timers::fail(&timer, tx, failure))
+        self.memory.run(|tx| timers::fail(timer, tx, failure))
     }
 
     fn fail_all_due(&mut self) {

@@ -212,7 +212,7 @@ fn pauses_double_up_to_an_hour_and_the_twentieth_failure_is_the_last() {
         let timer = shard.due_at(shard.list()[0].due_at_ms).remove(0);
         let outcome = shard
             .memory
-            .run(|tx| timers::fail(&timer, tx, Failure::new(reason, "é".repeat(1000))));
+            .run(|tx| timers::fail(timer, tx, Failure::new(reason, "é".repeat(1000))));
         (
             outcome,
             shard.list()[0]

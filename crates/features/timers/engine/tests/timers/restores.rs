@@ -81,7 +81,7 @@ fn perform(shard: &mut MemoryShard, user: &'static str, operation: &Operation) {
         Operation::FailFirstDue => {
             if let Some(timer) = first_due(&entries, transaction) {
                 timers::fail(
-                    &timer,
+                    timer,
                     transaction,
                     Failure::new(Reason::ProcedureFailed, "no"),
                 );

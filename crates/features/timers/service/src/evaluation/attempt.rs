@@ -124,7 +124,7 @@ pub(super) fn run(
             transaction.rollback_to(before);
             // No running drop has selected it, and its new state must not change that.
             timer.stored.spared_by = holds.drop_tokens();
-            (engine::fail(&timer, transaction, failure), None)
+            (engine::fail(timer, transaction, failure), None)
         }
     };
 
