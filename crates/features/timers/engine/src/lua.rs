@@ -65,7 +65,7 @@ fn set(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         } else {
             called
         },
-        check_level: &|| match catalog_of(caller) {
+        check_level: &|| match catalog_of(caller)? {
             Some(catalog) => catalog.require_level(SAFE_DEFAULTS),
             None => Ok(()),
         },
@@ -144,14 +144,20 @@ fn authorize<'a>(access: &Access<'a, '_>) -> Result<HandlerAccess<'a>, Raised> {
 }
 
 /// Returns the catalog of the running call. A library's test has none.
-fn catalog_of(caller: HandlerAccess<'_>) -> Option<&CatalogSnapshot> {
-    caller.handlers.catalog()?.downcast_ref()
+fn catalog_of(caller: HandlerAccess<'_>) -> Result<Option<&CatalogSnapshot>, Failure> {
+    let Some(catalog) = caller.handlers.catalog() else {
+        return Ok(None);
+    };
+    match catalog.downcast_ref() {
+        Some(catalog) => Ok(Some(catalog)),
+        None => Err(Failure::bug("a call's catalog has the wrong type")),
+    }
 }
 
 /// Returns the tokens of the operators' drops that are running, and must spare what the call
 /// stores.
 fn running_drops(caller: HandlerAccess<'_>) -> Result<Vec<u64>, Failure> {
-    match catalog_of(caller) {
+    match catalog_of(caller)? {
         Some(catalog) => Ok(TimerControls::of(catalog)?.holds.drop_tokens()),
         None => Ok(Vec::new()),
     }
