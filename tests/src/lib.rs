@@ -39,6 +39,7 @@
 
 pub mod backups;
 pub mod cluster;
+pub mod cordons;
 mod databases;
 pub mod disk_usage;
 pub mod http;

@@ -3,10 +3,9 @@
 
 use anyhow::Result;
 use cirrus_proto::Reason;
-use cirrus_proto::internal::v1::node_client::NodeClient;
-use cirrus_proto::internal::v1::{Command, CordonUsers, ExecuteRequest, command, execute_request};
 use cirrus_tests::backups::moment;
 use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::cordons::cordon;
 use cirrus_tests::node_client::reason;
 use cirrus_tests::outcome::TestResult;
 
@@ -24,22 +23,6 @@ async fn cluster_with_quota() -> Result<TestCluster> {
     let quota = ["quota", "set", "ada", "--bytes", "100KB"];
     cluster.command_line().succeeds(&quota).await?;
     Ok(cluster)
-}
-
-/// Raises or renews the cordon around a user, as a restore does.
-async fn cordon(cluster: &TestCluster, user: &'static str) -> Result<()> {
-    let cordon = command::Kind::CordonUsers(CordonUsers {
-        restore_id: 2,
-        users: vec![user.into()],
-        revokes: false,
-    });
-    let request = ExecuteRequest {
-        shard_id: cluster.shard_of(user).await?,
-        kind: Some(execute_request::Kind::Command(Command::own(cordon))),
-    };
-    let mut leader = NodeClient::connect(format!("http://{}", cluster.endpoint(1)?)).await?;
-    leader.execute(request).await?;
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,7 +47,7 @@ async fn what_a_cordon_refuses_takes_no_room() -> TestResult {
 
     let size = VALUE_BYTES.to_string();
     for _ in 0..3 {
-        cordon(&cluster, "bob").await?;
+        cordon(&cluster, &["bob"]).await?;
         let outcome = node.call("shop.buy", "ada", &["bob", &size]).await;
         let refusal = outcome.as_ref().err().and_then(reason);
         assert_eq!(refusal, Some(Reason::DatabaseBusy), "{outcome:?}");

@@ -6,6 +6,7 @@ mod a_new_history_reuses_no_numbers;
 mod a_restore_belongs_to_the_cluster;
 mod a_restore_keeps_quotas_true;
 mod a_restore_of_users_belongs_to_the_cluster;
+mod a_restore_pauses_timers;
 mod a_restored_user_fits_the_others;
 mod a_watcher_sees_each_change_once;
 mod any_moment_can_be_restored;
