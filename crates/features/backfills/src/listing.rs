@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use crate::runner::Backfills;
 
 impl JobList for Backfills {
-    fn list(&self, _: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
-        Box::pin(async {
-            let records = read_jobs(&self.path, backfills::all)?;
+    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async move {
+            let records = read_jobs(&self.path, backfills::all, deadline).await?;
             Ok(records
                 .iter()
                 .map(|record| job_of(&record.backfill))

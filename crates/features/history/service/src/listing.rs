@@ -26,9 +26,9 @@ impl JobList for Backups {
 }
 
 impl JobList for UserRestore {
-    fn list(&self, _: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
-        Box::pin(async {
-            let jobs = read_jobs(&self.path, user_restores::list)?;
+    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async move {
+            let jobs = read_jobs(&self.path, user_restores::list, deadline).await?;
             Ok(jobs.into_iter().map(job_of_user_restore).collect())
         })
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cirrus_catalog::Committed;
-use cirrus_control_plane::jobs::{JobList, JobWorker, NextStep};
+use cirrus_control_plane::jobs::{JobList, JobWorker, NextStep, read_jobs};
 use cirrus_kv::View;
 use cirrus_platform::tasks::Cadence;
 use cirrus_proto::Failure;
@@ -73,9 +73,9 @@ impl JobWorker for Timers {
 }
 
 impl JobList for Timers {
-    fn list(&self, _: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
-        Box::pin(async {
-            let controls = TimerControls::current(self.path.evaluators.catalog())?;
+    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async move {
+            let controls = read_jobs(&self.path, TimerControls::read, deadline).await?;
             Ok(controls.jobs.iter().map(job_of).collect())
         })
     }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use cirrus_auth::Action;
 use cirrus_catalog::Reads;
 use cirrus_gateway::{Gateway, Need, Records, RequestContext};
+use cirrus_platform::threads;
 use cirrus_proto::v1::{Job, JobKind, ListJobsResponse};
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::RequestPath;
 use futures::future::{BoxFuture, join_all};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::Jobs;
 
@@ -20,17 +21,27 @@ pub trait JobList: Send + Sync + 'static {
     fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>>;
 }
 
-/// Reads jobs for a [`JobList`] from this node's replica of the catalog.
+/// Reads jobs for a [`JobList`] from this node's replica of the catalog, on another thread.
 ///
 /// # Errors
-/// Those of `read`; NOT_READY while the cluster is being restored, since no other job runs then.
-pub fn read_jobs<T>(
+/// Those of `read`; DEADLINE_EXCEEDED; NOT_READY while the cluster is being restored, since no
+/// other job runs then.
+pub async fn read_jobs<T: Send + 'static>(
     path: &RequestPath,
     read: fn(&dyn Reads) -> Result<T, Failure>,
+    deadline: Instant,
 ) -> Result<T, Failure> {
     path.cluster.check_not_restoring(None)?;
     let catalog = path.evaluators.catalog().current()?;
-    catalog.read(|reads| read(reads))
+
+    let reading = threads::spawn_blocking(move || catalog.read(|reads| read(reads)));
+    match timeout_at(deadline, reading).await {
+        Ok(outcome) => outcome?,
+        Err(_) => Err(Failure::new(
+            Reason::DeadlineExceeded,
+            "this node's disk did not return the jobs in time; retry on another node",
+        )),
+    }
 }
 
 /// A registered [`JobList`].
@@ -73,6 +84,7 @@ impl Jobs {
         if let Some(lister) = checked {
             // Whoever is denied here must not make the catalog's leader work.
             authorizer.check_quietly(&context.caller, lister.right, context.method)?;
+            // This also catches up with the catalog, which the lists read.
             Records::new(&self.path)
                 .learn_rights(context.deadline)
                 .await?;

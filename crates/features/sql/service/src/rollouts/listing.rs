@@ -10,9 +10,11 @@ use tokio::time::Instant;
 use crate::schemas::Schemas;
 
 impl JobList for Schemas {
-    fn list(&self, _: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
-        Box::pin(async {
-            let schemas = read_jobs(&self.path, schemas::all)?.into_iter();
+    fn list(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Job>, Failure>> {
+        Box::pin(async move {
+            let schemas = read_jobs(&self.path, schemas::all, deadline)
+                .await?
+                .into_iter();
             Ok(schemas
                 .filter_map(|schema| job_of(schema.dbname, schema.rollout?))
                 .collect())
