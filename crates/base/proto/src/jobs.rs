@@ -22,7 +22,7 @@ impl Job {
 }
 
 impl JobKind {
-    /// Returns what the names of such jobs begin with.
+    /// Returns what the names of such jobs begin with. For the moves, that is the whole name.
     pub fn prefix(self) -> &'static str {
         match self {
             JobKind::Restore => "restore-",

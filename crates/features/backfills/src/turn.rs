@@ -1,6 +1,5 @@
 //! One user's turn in a backfill. The call and the mark that records it are one transaction.
 
-use cirrus_catalog::CATALOG_WAIT;
 use cirrus_catalog::backfills::{self, BackfillRecord};
 use cirrus_evaluator::{ShardEvaluator, StatelessFeature, evaluated};
 use cirrus_kv::{Transaction, backfill_marks, users};
@@ -79,11 +78,11 @@ fn run(
     // Only a later attempt may repeat a call that has failed.
     let started_at_ms = record.backfill.started_at_ms;
     let mark = backfill_marks::find(started_at_ms, &request.user, transaction)?;
-    let is_created = mark
+    let was_created_by_backfill = mark
         .as_ref()
         .is_some_and(|outcome| outcome.effect() == BackfillEffect::Skipped);
     if let Some(mut outcome) = mark
-        && !is_created
+        && !was_created_by_backfill
         && (outcome.effect() != BackfillEffect::Failed || outcome.attempt >= request.attempt)
     {
         outcome.is_repeated = true;
@@ -92,14 +91,14 @@ fn run(
 
     // The user may have been deleted since it was listed, and the call must not bring it back.
     // A key that this backfill has created does not make a user.
-    let exists = if is_created {
+    let exists = if was_created_by_backfill {
         users::has_tagged_data(&request.user, transaction)
     } else {
         users::has_data(&request.user, transaction)
     };
     if !exists.map_err(Failure::from)? {
         let mut turn = Turn::new(BackfillEffect::Skipped);
-        turn.outcome.is_repeated = is_created;
+        turn.outcome.is_repeated = was_created_by_backfill;
         return Ok(turn.into_evaluated());
     }
     if let Some(turn) = turn_after_end(&record, &request.user, transaction)? {
@@ -130,11 +129,7 @@ fn running_backfill(
     request: &RunBackfill,
     transaction: &Transaction<'_>,
 ) -> Result<Option<BackfillRecord>, Failure> {
-    let required_index = transaction.head().catalog_index;
-    let catalog = evaluator
-        .node
-        .catalog
-        .snapshot(required_index, CATALOG_WAIT)?;
+    let catalog = evaluator.node.required_catalog(transaction.head())?;
     let found = catalog.read(|reads| backfills::find(reads, request.backfill_id))?;
     Ok(found.filter(|record| {
         record.backfill.state() == BackfillState::Running
@@ -199,6 +194,7 @@ fn turn_after_end(
     if end.is_none() && !finished_slots.any(|slots| slots.has_key(user)) {
         return Ok(None);
     }
+    // The real effect is lost with the mark.
     let mut turn = Turn::new(BackfillEffect::Unchanged);
     turn.outcome.is_repeated = true;
     Ok(Some(turn))

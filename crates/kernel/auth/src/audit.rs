@@ -168,7 +168,8 @@ impl Audit {
         caller: &Caller,
         describe: impl FnOnce() -> AuditEvent,
     ) {
-        if !self.keeps(level) && Arc::strong_count(&self.listeners) == 1 {
+        let has_listeners = Arc::strong_count(&self.listeners) > 1;
+        if !self.keeps(level) && !has_listeners {
             return;
         }
         self.queues[level as usize]

@@ -312,7 +312,7 @@ impl ShardEvaluator {
                 databases_of(&mut evaluator.features),
             )
         })?;
-        call_reply(answer)
+        Ok(call_reply(answer))
     }
 
     /// Records in the shard's head that its later commands need the catalog up to an index, and

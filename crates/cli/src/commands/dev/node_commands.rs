@@ -52,7 +52,8 @@ pub(super) async fn start(
 pub(super) async fn stop(request: NodeRequest, data_dir: Option<&Path>, format: Format) -> Outcome {
     let node_id = request.node_id();
     let dev = find_dev(data_dir)?;
-    let (pid, log) = dev.request(request)??;
+    let answer = dev.request(request)?;
+    let (pid, log) = answer?;
 
     let deadline = Instant::now() + STOP_TIMEOUT;
     while !has_ended(pid) {

@@ -94,6 +94,7 @@ async fn print_tables(
             None => break Ok(ExitCode::SUCCESS),
         }
         if rows.len() == TABLE_ROWS {
+            // Only the first table has the header.
             output::line(output::rows_text(header.drain(..), rows.drain(..)))?;
         }
     };

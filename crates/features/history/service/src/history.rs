@@ -46,6 +46,7 @@ pub struct History {
     pub(crate) recovery: Arc<Recovery>,
     /// Counts the reads of the past, and the restores of users.
     pub(crate) running_reads: Limiter,
+    /// Counts the requests that restore the whole cluster.
     pub(crate) running_restores: Limiter,
 }
 

@@ -21,7 +21,7 @@ pub static EXTENSION: Extension = Extension {
     new_state: None,
 };
 
-const OPERATIONS: &[Operation] = &[Operation::global("call", 1..=MANY, call).in_table("redis")];
+const OPERATIONS: &[Operation] = &[Operation::in_table("redis", "call", 1..=MANY, call)];
 
 /// `redis.call(command, …)`: runs a command, and returns its reply as in RESP2.
 fn call(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {

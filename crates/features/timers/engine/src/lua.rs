@@ -35,10 +35,10 @@ const QUOTED_NAME_CHARS_MAX: usize = 160;
 /// The Lua functions for timers and messages.
 pub static EXTENSION: Extension = Extension {
     operations: &[&[
-        Operation::global("set", 3..=4, set).in_table("timer"),
-        Operation::global("cancel", 1..=2, cancel).in_table("timer"),
+        Operation::in_table("timer", "set", 3..=4, set),
+        Operation::in_table("timer", "cancel", 1..=2, cancel),
         Operation::global("send", 2..=3, send),
-        Operation::global("delete_user", 1..=1, delete_user).in_table("kv"),
+        Operation::in_table("kv", "delete_user", 1..=1, delete_user),
     ]],
     scripted: &[],
     install: |_, _, _| Ok(()),

@@ -224,9 +224,9 @@ impl Membership {
         let mut greetings = Vec::new();
         for other in others {
             let request = GreetRequest {
-                from: None,
                 expected_nodes: self.config.expected_nodes,
                 founding: Some(founding.clone()),
+                ..GreetRequest::default()
             };
             greetings.push(
                 self.path

@@ -73,7 +73,9 @@ impl Reader {
             )
         };
         let suspect = Claim::of_command(command).suspect(Code::Call(request));
-        call_reply(job.context.quarantine.run_with(&suspect, self, call)??)
+        Ok(call_reply(
+            job.context.quarantine.run_with(&suspect, self, call)??,
+        ))
     }
 }
 
@@ -330,14 +332,14 @@ fn query_answer((response, reads): (CallResponse, Option<ReadSet>)) -> query_res
 }
 
 /// Like [`query_answer`], for a command's reply.
-pub(crate) fn call_reply(answer: (CallResponse, Option<ReadSet>)) -> Result<reply::Kind, Failure> {
-    match query_answer(answer) {
-        query_result::Kind::Call(response) => Ok(reply::Kind::Call(response)),
-        query_result::Kind::CallWithReads(answer) => Ok(reply::Kind::CallWithReads(answer)),
-        _ => Err(Failure::bug(
-            "a procedure call returned the wrong type of response",
-        )),
+pub(crate) fn call_reply((response, reads): (CallResponse, Option<ReadSet>)) -> reply::Kind {
+    if reads.is_none() {
+        return reply::Kind::Call(Box::new(response));
     }
+    reply::Kind::CallWithReads(Box::new(CallWithReads {
+        response: Some(response),
+        reads,
+    }))
 }
 
 /// Decides whether a call's answer stands, or the call must run again: on its shard's leader if its

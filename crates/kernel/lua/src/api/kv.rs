@@ -44,7 +44,7 @@ const NO_EXPIRY: u64 = 0;
 const NO_LIMIT: usize = i32::MAX as usize;
 
 pub(crate) const OPERATIONS: &[Operation] = &[
-    Operation::global("get", 1..=1, get).in_table("kv"),
+    Operation::in_table("kv", "get", 1..=1, get),
     Operation {
         table: Some("kv"),
         name: "put",
@@ -52,10 +52,10 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         returns: ONE_OR_TWO,
         run: put,
     },
-    Operation::global("cas", 3..=4, compare_and_set).in_table("kv"),
-    Operation::global("append", 2..=2, append).in_table("kv"),
-    Operation::global("version", 1..=1, version).in_table("kv"),
-    Operation::global("ttl", 1..=1, ttl).in_table("kv"),
+    Operation::in_table("kv", "cas", 3..=4, compare_and_set),
+    Operation::in_table("kv", "append", 2..=2, append),
+    Operation::in_table("kv", "version", 1..=1, version),
+    Operation::in_table("kv", "ttl", 1..=1, ttl),
     Operation {
         table: Some("kv"),
         name: "delete",
@@ -63,7 +63,7 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         returns: ONE_OR_TWO,
         run: delete,
     },
-    Operation::global("incr", 1..=3, increment).in_table("kv"),
+    Operation::in_table("kv", "incr", 1..=3, increment),
     Operation {
         table: Some("kv"),
         name: "scan",
@@ -71,7 +71,7 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         returns: 2,
         run: scan,
     },
-    Operation::global("count", 1..=2, count).in_table("kv"),
+    Operation::in_table("kv", "count", 1..=2, count),
     Operation {
         table: Some("kv"),
         name: "delete_range",
@@ -79,9 +79,9 @@ pub(crate) const OPERATIONS: &[Operation] = &[
         returns: ONE_OR_TWO,
         run: delete_range,
     },
-    Operation::global("get_many", 1..=1, get_many).in_table("kv"),
-    Operation::global("expire", 2..=3, expire).in_table("kv"),
-    Operation::global("persist", 1..=2, persist).in_table("kv"),
+    Operation::in_table("kv", "get_many", 1..=1, get_many),
+    Operation::in_table("kv", "expire", 2..=3, expire),
+    Operation::in_table("kv", "persist", 1..=2, persist),
     Operation::global("now", 0..=0, now),
 ];
 

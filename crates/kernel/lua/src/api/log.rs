@@ -18,10 +18,10 @@ const LINE_BYTES: usize = 1024;
 const ARGUMENTS_MAX: usize = 64;
 
 pub(super) const OPERATIONS: &[Operation] = &[
-    Operation::global("debug", 0..=ARGUMENTS_MAX, debug).in_table("log"),
-    Operation::global("info", 0..=ARGUMENTS_MAX, info).in_table("log"),
-    Operation::global("warn", 0..=ARGUMENTS_MAX, warn).in_table("log"),
-    Operation::global("error", 0..=ARGUMENTS_MAX, error).in_table("log"),
+    Operation::in_table("log", "debug", 0..=ARGUMENTS_MAX, debug),
+    Operation::in_table("log", "info", 0..=ARGUMENTS_MAX, info),
+    Operation::in_table("log", "warn", 0..=ARGUMENTS_MAX, warn),
+    Operation::in_table("log", "error", 0..=ARGUMENTS_MAX, error),
     Operation::global("print", 0..=ARGUMENTS_MAX, info),
     // `prelude.luau` implements `log(…)` with this.
     Operation::internal("log", 0..=ARGUMENTS_MAX, 0, info),

@@ -399,11 +399,17 @@ impl Operation {
         }
     }
 
-    /// Moves a global function into a global table.
-    #[must_use]
-    pub const fn in_table(mut self, table: &'static str) -> Operation {
-        self.table = Some(table);
-        self
+    /// Describes a function in a global table, with one result.
+    pub const fn in_table(
+        table: &'static str,
+        name: &'static str,
+        arguments: RangeInclusive<usize>,
+        run: Run,
+    ) -> Operation {
+        Operation {
+            table: Some(table),
+            ..Operation::global(name, arguments, run)
+        }
     }
 
     /// Describes an operation that only the Lua code of this crate or of an extension can use.

@@ -263,7 +263,10 @@ impl Shard {
                 shard_id: self.id(),
                 replica_id,
             };
-            let matched = progress.and_then(|progress| *progress.get(&replica_id)?);
+            let matched = progress
+                .and_then(|progress| progress.get(&replica_id))
+                .copied()
+                .flatten();
             members.push(Member {
                 replica_id,
                 votes: voters.contains(&replica_id),

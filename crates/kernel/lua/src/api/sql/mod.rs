@@ -32,8 +32,8 @@ use crate::vm::budget::CpuBudget;
 use crate::vm::value_stack;
 
 pub(crate) const OPERATIONS: &[Operation] = &[
-    Operation::global("exec", 2..=MANY, execute).in_table("sql"),
-    Operation::global("query", 2..=MANY, query).in_table("sql"),
+    Operation::in_table("sql", "exec", 2..=MANY, execute),
+    Operation::in_table("sql", "query", 2..=MANY, query),
 ];
 
 pub(super) const FUNCTIONS: &[PureFunction] = &[PureFunction {
