@@ -6,6 +6,7 @@
 mod conversion;
 mod mark;
 
+use std::fmt;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -97,7 +98,7 @@ fn set_page_count(header: &mut [u8], page_count: u32) {
 }
 
 /// A file that has been checked, and converted.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Import {
     image: Bytes,
     page_bytes: usize,
@@ -122,6 +123,13 @@ pub struct ImportPart {
     /// The number of the database's last migration. An upgrade runs only migrations with higher
     /// numbers.
     pub migration: u64,
+}
+
+/// Leaves out the file, which is a user's data.
+impl fmt::Debug for Import {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Import").finish_non_exhaustive()
+    }
 }
 
 impl Import {
