@@ -1,5 +1,5 @@
 //! Backfills: jobs that call a procedure for each user. The catalog has each job with its progress,
-//! and the catalog's leader runs them.
+//! and the catalog's leader runs them. `turn` is what a shard does for one user.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod listing;

@@ -3,7 +3,7 @@
 //! This crate owns the evaluator that every shard's executor calls (`evaluator`), procedure calls
 //! (`calls`) and their admission (`governor`), and reads of a replica (`reads`). It also decides
 //! whether a caller may run a request (`rights`), and when (`quotas`). The catalog's commands are
-//! in `cirrus-catalog`, and all others belong to a [`Feature`] that attaches from outside. The rest
+//! in `cirrus-catalog`, and all others belong to a [`Feature`] or a [`StatelessFeature`]. The rest
 //! of the node uses [`Evaluators`]. This crate knows nothing about other nodes or who leads.
 //!
 //! Invariants:
