@@ -14,6 +14,7 @@
 //! restarted.
 
 use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
 
 use cirrus_kv::transactions::{Interruption, Isolation};
 use cirrus_kv::{ShardHead, Transaction, View, describe};
@@ -67,9 +68,30 @@ pub(crate) struct Evaluation {
     /// `None` while the shard's thread uses it, and also after an error has destroyed it
     /// ([`EvaluationError`]).
     batcher: Option<Box<Batcher>>,
-    /// The shard's own thread. It is started for the first batch that may run long, and ends when
-    /// this sender is dropped.
-    own_thread: Option<mpsc::Sender<Job>>,
+    /// It is started for the first batch that may run long.
+    own_thread: Option<OwnThread>,
+}
+
+/// The shard's own thread.
+struct OwnThread {
+    /// The thread ends when this is dropped.
+    jobs: mpsc::Sender<Job>,
+    handle: JoinHandle<()>,
+}
+
+/// Waits for a batch that the shard's thread still has, which happens only if the runtime shuts
+/// down first. That thread could otherwise close the state while the process destroys RocksDB's
+/// static variables, and so abort it.
+impl Drop for Evaluation {
+    fn drop(&mut self) {
+        if self.batcher.is_none()
+            && let Some(OwnThread { jobs, handle }) = self.own_thread.take()
+        {
+            drop(jobs);
+            // The panic hook has reported a panic.
+            drop(handle.join());
+        }
+    }
 }
 
 /// A batch to evaluate on the shard's thread.
@@ -229,20 +251,22 @@ impl Evaluation {
 
     /// Returns the queue of the shard's own thread. Starts the thread if there is none yet.
     fn own_thread(&mut self) -> Result<&mpsc::Sender<Job>, Failure> {
-        let jobs = match self.own_thread.take() {
-            Some(jobs) => jobs,
+        let thread = match self.own_thread.take() {
+            Some(thread) => thread,
             None => start_thread(self.shard_id)?,
         };
-        Ok(self.own_thread.insert(jobs))
+        Ok(&self.own_thread.insert(thread).jobs)
     }
 }
 
-fn start_thread(shard_id: u32) -> Result<mpsc::Sender<Job>, Failure> {
-    let (sender, jobs) = mpsc::channel();
-    threads::spawn(format!("shard-{shard_id}"), move || run_jobs(jobs)).map_err(|error| {
-        Failure::internal(format!("cannot start shard {shard_id}'s thread: {error}"))
-    })?;
-    Ok(sender)
+fn start_thread(shard_id: u32) -> Result<OwnThread, Failure> {
+    let (jobs, received) = mpsc::channel();
+    match threads::spawn(format!("shard-{shard_id}"), move || run_jobs(received)) {
+        Ok(handle) => Ok(OwnThread { jobs, handle }),
+        Err(error) => Err(Failure::internal(format!(
+            "cannot start shard {shard_id}'s thread: {error}"
+        ))),
+    }
 }
 
 /// The loop of the shard's own thread.

@@ -1,6 +1,7 @@
 //! Tests the executor of one node without peers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::{ShardHead, effect};
@@ -170,6 +171,26 @@ async fn a_command_that_fails_leaves_nothing_and_its_neighbours_take_effect() {
         assert_eq!(value(&shard, key).unwrap(), "v", "{key}");
     }
     assert_eq!(value(&shard, HALF_WRITTEN), None);
+}
+
+#[test]
+fn no_state_stays_open_after_a_runtime_that_ends_during_a_batch() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (state, evaluations) = runtime.block_on(async {
+        let node = TestNode::lead_alone(Settings::default()).await;
+        let shard = node.shard();
+        node.evaluations.hold();
+        let _submitted = shard.submit(put("key", "v"), soon(), None).unwrap();
+        until("the executor is busy", || node.evaluations.begun() == 1).await;
+        (Arc::downgrade(shard.state()), node.evaluations.clone())
+    });
+
+    std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_millis(200));
+        evaluations.release();
+    });
+    drop(runtime);
+    assert_eq!(state.strong_count(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
