@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use cirrus_tests::backups::files_below;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::wait::eventually_with_backoff;
 
 use crate::cluster::operators_see_what_is_wrong::wait_for_warning;
 
@@ -85,6 +86,41 @@ async fn after_erasures_and_rotations() -> TestResult {
     assert_eq!(verify(&off_site).await?.code, 0);
     check_restores(&off_site, &new_keys).await?;
     assert_eq!(files_below(&Path::new(&archive).join("keyrings"))?.len(), 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_no_key_counts_as_saved_before_it_opens_the_backups() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions {
+        nodes: 3,
+        ..encrypting_node()
+    })
+    .await?;
+    let cirrus = cluster.command_line();
+    let directory = cluster.directory()?;
+    let place = |name| directory.join(name).to_string_lossy().into_owned();
+    let [backups, away] = ["backups", "away"].map(place);
+    let keys = cluster.key_directory(2)?.to_string_lossy().into_owned();
+    cirrus
+        .json(&["backup", "create", &backups, "--once"])
+        .await?;
+
+    std::fs::rename(&backups, &away)?;
+    cluster.kill9(2).await?;
+    cluster.wipe(2)?;
+    std::fs::remove_dir_all(&keys)?;
+    cluster.restart(2).await?;
+    eventually_with_backoff("node 2's new key is refused", async || {
+        let run = cirrus.run(&["key", "saved", &keys]).await?;
+        assert_ne!(run.code, 0, "{run:?}");
+        ensure!(run.errors.contains("opens no backup yet"), "{run:?}");
+        Ok(())
+    })
+    .await?;
+
+    std::fs::rename(&away, &backups)?;
+    cirrus.current_keys().await?;
+    cirrus.json(&["key", "saved", &keys]).await?;
     Ok(())
 }
 

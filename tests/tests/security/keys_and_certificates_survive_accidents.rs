@@ -170,6 +170,42 @@ async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erasure_destroys_a_key_that_a_lost_disk_has_sent_to_the_backups() -> TestResult {
+    let directory = tempfile::tempdir()?;
+    let (options, service) = with_key_service(directory.path())?;
+    let place = |name| directory.path().join(name).to_string_lossy().into_owned();
+    let [backups, away] = ["backups", "away"].map(place);
+    let mut cluster = TestCluster::start(options).await?;
+    let cirrus = cluster.command_line();
+    cirrus.succeeds(&["put", "{ada}.value", "secret"]).await?;
+    cirrus
+        .json(&["backup", "create", &backups, "--once"])
+        .await?;
+
+    // A store that reports a failure may still have the key ring under the node's new key.
+    std::fs::rename(&backups, &away)?;
+    cirrus.run(&["key", "rotate"]).await?;
+    eventually("node 2 tries to back its new key ring up", async || {
+        ensure!(cluster.log_of(2)?.contains("cannot store the key ring"));
+        Ok(())
+    })
+    .await?;
+    cluster.kill9(2).await?;
+    cluster.wipe(2)?;
+    std::fs::rename(&away, &backups)?;
+    cluster.restart(2).await?;
+    cirrus.current_keys().await?;
+
+    cirrus.run(&["erase-user", "ada", "--yes"]).await?;
+    assert_eq!(
+        cirrus.current_keys().await?,
+        keys_in(&service)?,
+        "an old key is left"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions {
         shards: 1,

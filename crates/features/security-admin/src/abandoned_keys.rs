@@ -83,12 +83,26 @@ fn list_keys_of_file(record: &mut StoredEncryption, node_id: u64, file: &KeyRing
         }
     }
 
-    let current = StoredClusterKey {
+    keys.insert(file.cluster_key_id.clone(), current_key(node_id, file));
+}
+
+/// Adds the current key of a node's key ring file to the catalog's list, unless it is there.
+fn list_new_key(record: &mut StoredEncryption, node_id: u64, file: &KeyRingFile) {
+    let new = StoredClusterKey {
+        awaits_backup: true,
+        ..current_key(node_id, file)
+    };
+    let id = file.cluster_key_id.clone();
+    record.cluster_keys.entry(id).or_insert(new);
+}
+
+fn current_key(node_id: u64, file: &KeyRingFile) -> StoredClusterKey {
+    StoredClusterKey {
         node_id,
         owner: file.owner.clone(),
-        key_ring_version,
-    };
-    keys.insert(file.cluster_key_id.clone(), current);
+        key_ring_version: file.key_ring_version(),
+        awaits_backup: false,
+    }
 }
 
 /// The catalog's list of cluster keys.
@@ -131,10 +145,24 @@ impl KeyRegistry {
             .collect()
     }
 
-    /// Stores the id of this node's key in the catalog, in place of those that it has destroyed.
-    /// Its other keys for outdated key rings are abandoned: it has not found them, or has lost the
-    /// file that named them. Returns false if the node is still joining.
+    /// Stores the id of this node's key in the catalog, beside its earlier ones. Returns false if
+    /// the node is still joining.
     pub(crate) async fn register_cluster_key(&self, file: &KeyRingFile) -> Result<bool, Failure> {
+        self.update_list(file, list_new_key).await
+    }
+
+    /// Tells the catalog that the backups have this node's key ring, and which keys the node has
+    /// destroyed. Its other keys for outdated key rings are abandoned: it has not found them, or
+    /// has lost the file that named them. Returns false if the node is still joining.
+    pub(crate) async fn conclude_key_change(&self, file: &KeyRingFile) -> Result<bool, Failure> {
+        self.update_list(file, list_keys_of_file).await
+    }
+
+    async fn update_list(
+        &self,
+        file: &KeyRingFile,
+        update: fn(&mut StoredEncryption, u64, &KeyRingFile),
+    ) -> Result<bool, Failure> {
         let node_id = self.cluster.node_id();
 
         // A trial on this node's copy of the record shows whether anything would change.
@@ -143,7 +171,7 @@ impl KeyRegistry {
             cluster_keys: known.clone(),
             ..Default::default()
         };
-        list_keys_of_file(&mut wanted, node_id, file);
+        update(&mut wanted, node_id, file);
         if wanted.cluster_keys == known {
             return Ok(true);
         }
@@ -151,12 +179,12 @@ impl KeyRegistry {
             return Ok(false);
         }
 
-        let register = |record: &mut StoredEncryption| {
-            list_keys_of_file(record, node_id, file);
+        let change = |record: &mut StoredEncryption| {
+            update(record, node_id, file);
             Ok(())
         };
         let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
-        self.records.change_record(deadline, register).await?;
+        self.records.change_record(deadline, change).await?;
         Ok(true)
     }
 

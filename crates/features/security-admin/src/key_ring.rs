@@ -127,18 +127,25 @@ impl KeyRingKeeper {
                 ring: &ring,
                 saved_version: self.saved_version(&record),
             };
-            let backed_up = self.back_up(&copy).await;
+            // The catalog must list a key before anything leaves the node under it. If the disk
+            // were lost in between, no erasure would destroy the key.
+            let is_listed = self.registry.register_cluster_key(&contents).await?;
+            let backed_up = if is_listed {
+                self.back_up(&copy).await
+            } else {
+                Ok(())
+            };
             stored.has_unsaved_key = self.has_unsaved_key(&copy)?;
             if stored.warning.is_empty() {
                 stored.warning = self.backup.warning().unwrap_or_default();
             }
 
-            if let Err(failure) = backed_up {
-                // Without an old key to destroy, the node is current although the store fails.
+            if !is_listed || backed_up.is_err() {
+                // Without an old key to destroy, the node is current although it has no backup.
                 if contents.retired_key_ids.is_empty() {
                     self.state.note_key_ring_stored(stored);
                 }
-                return Err(failure);
+                return backed_up;
             }
             self.destroy_old_keys(&mut contents).await?;
         }
@@ -185,7 +192,7 @@ impl KeyRingKeeper {
     /// Destroys this node's retired keys and the abandoned keys of others, and tells the catalog.
     async fn destroy_old_keys(&mut self, contents: &mut KeyRingFile) -> Result<(), Failure> {
         self.file.destroy_retired_keys(contents).await?;
-        if self.registry.register_cluster_key(contents).await? {
+        if self.registry.conclude_key_change(contents).await? {
             self.file.forget_retired().await?;
         }
         self.registry

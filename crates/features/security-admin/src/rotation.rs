@@ -225,7 +225,8 @@ impl KeyRings {
     /// Records that an operator has saved a cluster key of the current key ring.
     ///
     /// # Errors
-    /// INVALID_FIELD if the key is not current; those of a catalog command.
+    /// INVALID_FIELD if the key is not current; CHANGE_REFUSED if the backups lack its key ring;
+    /// those of a catalog command.
     pub async fn confirm_saved_key(
         &self,
         request: ConfirmSavedKeyRequest,
@@ -234,14 +235,21 @@ impl KeyRings {
         self.key_ring()?;
         let id = &request.cluster_key_id;
         let confirm = |record: &mut StoredEncryption| {
-            let is_current = record.cluster_keys.get(id).is_some_and(|key| {
+            let current = record.cluster_keys.get(id).filter(|key| {
                 // A key without an owner is abandoned, or belongs to a former cluster.
                 !key.owner.is_empty() && key.key_ring_version == record.version
             });
-            if !is_current {
+            let Some(key) = current else {
                 let problem =
                     format!("{id:.300} is no current cluster key; copy the key directory again");
                 return Err(Failure::invalid_field("cluster_key_id", problem));
+            };
+            if key.awaits_backup {
+                return Err(refused(format!(
+                    "the key {id} opens no backup yet, so keep your earlier copies. Repeat the \
+                     command once `cirrus key status` shows no problem for node {}",
+                    key.node_id
+                )));
             }
             record.saved_version = record.version;
             Ok(())
