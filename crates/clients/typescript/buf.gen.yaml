@@ -7,10 +7,9 @@ plugins:
   - local: protoc-gen-es
     out: src/generated
     opt: [target=ts, import_extension=js]
-  # The client itself only asks for the status, and calls procedures. With these whole services, each browser would load all messages for
-  # operators.
+  # The client itself imports only these. With all of `Cluster` and `Procedures`, each browser would load the messages for operators.
   - local: protoc-gen-es
     out: src/generated/application
     opt: [target=ts, import_extension=js]
-    types: [cirrus.v1.Cluster.Status, cirrus.v1.Procedures.Call, cirrus.v1.Live]
+    types: [cirrus.v1.Cluster.Status, cirrus.v1.Procedures.Call, cirrus.v1.Live, cirrus.v1.KeyValue, cirrus.v1.Sql]
     include_imports: true

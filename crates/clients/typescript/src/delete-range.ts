@@ -1,5 +1,5 @@
 import { CirrusError } from "./error.js";
-import { KeyValue } from "./generated/cirrus/v1/key_value_pb.js";
+import { KeyValue } from "./generated/application/cirrus/v1/key_value_pb.js";
 import type { RequestOptions } from "./options.js";
 import type { RawClient } from "./raw.js";
 import { encodeRange, type KeyRange } from "./scan.js";

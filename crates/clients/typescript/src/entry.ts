@@ -1,6 +1,6 @@
 import { toText } from "./bytes.js";
-import type { KeyValuePair } from "./generated/cirrus/v1/common_pb.js";
-import type { GetResponse } from "./generated/cirrus/v1/key_value_pb.js";
+import type { KeyValuePair } from "./generated/application/cirrus/v1/common_pb.js";
+import type { GetResponse } from "./generated/application/cirrus/v1/key_value_pb.js";
 
 const VALUE_TYPES = ["string", "list", "hash", "set", "zset", "stream"] as const;
 

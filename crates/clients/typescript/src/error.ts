@@ -1,4 +1,4 @@
-import type { Failure } from "./generated/cirrus/v1/common_pb.js";
+import type { Failure } from "./generated/application/cirrus/v1/common_pb.js";
 
 const CODES = [
   "OK",

@@ -1,4 +1,4 @@
-import { ReadConsistency } from "./generated/cirrus/v1/common_pb.js";
+import { ReadConsistency } from "./generated/application/cirrus/v1/common_pb.js";
 
 export interface CirrusOptions {
   /** The HTTP addresses of one or more nodes, such as "https://db1.example:7180". The client uses one until it fails. */

@@ -2,7 +2,7 @@ import { create } from "@bufbuild/protobuf";
 import { type Key, toBytes } from "./bytes.js";
 import { Entry } from "./entry.js";
 import { malformedAnswer } from "./error.js";
-import { KeyValue, type ScanRequest, ScanRequestSchema } from "./generated/cirrus/v1/key_value_pb.js";
+import { KeyValue, type ScanRequest, ScanRequestSchema } from "./generated/application/cirrus/v1/key_value_pb.js";
 import { toInt64 } from "./integers.js";
 import { encodeConsistency, type ReadOptions } from "./options.js";
 import type { Nodes } from "./transport/nodes.js";

@@ -1,6 +1,10 @@
 import { create } from "@bufbuild/protobuf";
 import { type Bytes, type Key, toBytes } from "./bytes.js";
-import { type Compare as CompareMessage, Compare_Operator as Operator, CompareSchema } from "./generated/cirrus/v1/key_value_pb.js";
+import {
+  type Compare as CompareMessage,
+  Compare_Operator as Operator,
+  CompareSchema,
+} from "./generated/application/cirrus/v1/key_value_pb.js";
 import { toInt64 } from "./integers.js";
 import type { Results, TransactionOperation } from "./operation.js";
 

@@ -1,8 +1,8 @@
 import { create } from "@bufbuild/protobuf";
 import { Entry } from "./entry.js";
 import { malformedAnswer } from "./error.js";
-import type { Change, ChangedKey } from "./generated/cirrus/v1/changes_pb.js";
-import { KeyValue, WatchRequestSchema, type WatchResponse } from "./generated/cirrus/v1/key_value_pb.js";
+import type { Change, ChangedKey } from "./generated/application/cirrus/v1/changes_pb.js";
+import { KeyValue, WatchRequestSchema, type WatchResponse } from "./generated/application/cirrus/v1/key_value_pb.js";
 import type { RequestOptions } from "./options.js";
 import type { Nodes } from "./transport/nodes.js";
 import { resume } from "./transport/resume.js";

@@ -3,7 +3,7 @@ import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { type Bytes, type Key, toBytes } from "./bytes.js";
 import { type Entry, entryOf } from "./entry.js";
 import { conditionFailed, malformedAnswer } from "./error.js";
-import * as v1 from "./generated/cirrus/v1/key_value_pb.js";
+import * as v1 from "./generated/application/cirrus/v1/key_value_pb.js";
 import { toInt64 } from "./integers.js";
 
 /** What a write requires of its key. If that does not hold, the write fails with the reason "CONDITION_FAILED". */

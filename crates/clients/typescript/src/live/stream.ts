@@ -1,6 +1,11 @@
 import { create, toBinary } from "@bufbuild/protobuf";
 import { type CirrusError, errorOfFailure } from "../error.js";
-import { Live, type LiveQuery as QueryMessage, SubscribeRequestSchema, type SubscribeResponse } from "../generated/application/cirrus/v1/live_pb.js";
+import {
+  Live,
+  type LiveQuery as QueryMessage,
+  SubscribeRequestSchema,
+  type SubscribeResponse,
+} from "../generated/application/cirrus/v1/live_pb.js";
 import { Attempt } from "../transport/attempt.js";
 import type { Nodes } from "../transport/nodes.js";
 import { Backoff, FailedAttempt } from "../transport/policy.js";

@@ -1,6 +1,12 @@
 import { create } from "@bufbuild/protobuf";
 import { CirrusError, errorOfFailure, withOutcome } from "../error.js";
-import { Sql, type SqlConnection, type SqlDatabase, SqlResultSchema, type SqlRunRequest } from "../generated/cirrus/v1/sql_pb.js";
+import {
+  Sql,
+  type SqlConnection,
+  type SqlDatabase,
+  SqlResultSchema,
+  type SqlRunRequest,
+} from "../generated/application/cirrus/v1/sql_pb.js";
 import type { RequestOptions } from "../options.js";
 import type { RawClient } from "../raw.js";
 import { decodeResult, encodeStatement, type Params, type Row, type StatementResult } from "./statement.js";

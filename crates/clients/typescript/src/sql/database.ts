@@ -1,5 +1,5 @@
 import { malformedAnswer } from "../error.js";
-import { Sql, type SqlDatabase } from "../generated/cirrus/v1/sql_pb.js";
+import { Sql, type SqlDatabase } from "../generated/application/cirrus/v1/sql_pb.js";
 import { LiveQuery } from "../live/query.js";
 import type { LiveStream } from "../live/stream.js";
 import { encodeConsistency, type ReadOptions, type RequestOptions } from "../options.js";

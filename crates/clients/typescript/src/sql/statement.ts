@@ -1,6 +1,12 @@
 import { create } from "@bufbuild/protobuf";
 import { malformedAnswer } from "../error.js";
-import { type SqlCell, SqlCellSchema, type SqlResult, type SqlStatement, SqlStatementSchema } from "../generated/cirrus/v1/sql_pb.js";
+import {
+  type SqlCell,
+  SqlCellSchema,
+  type SqlResult,
+  type SqlStatement,
+  SqlStatementSchema,
+} from "../generated/application/cirrus/v1/sql_pb.js";
 import { encodeNumber, toNumberIfExact } from "../integers.js";
 
 /** A value in a row. An integer is a `bigint` only if a `number` would not be exact. */

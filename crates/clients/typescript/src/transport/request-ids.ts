@@ -1,6 +1,6 @@
 // Request ids make it safe to send a write again (docs/clients/retries.md).
 import { create } from "@bufbuild/protobuf";
-import { type RequestId, RequestIdSchema } from "../generated/cirrus/v1/common_pb.js";
+import { type RequestId, RequestIdSchema } from "../generated/application/cirrus/v1/common_pb.js";
 
 /** How far a lane's sequences may run ahead of its oldest unanswered one: a quarter of the replies that a shard keeps for a session. */
 const WINDOW = 1024;
