@@ -165,6 +165,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     config
         .boxed(".cirrus.v1.CallRequest.eval")
+        .boxed(".cirrus.v1.PipelineResponse.response.call")
         .boxed(".cirrus.v1.PutResponse.previous")
         .boxed(".cirrus.v1.DeleteResponse.previous");
 

@@ -46,7 +46,7 @@ async fn the_page_for_grpc_runs() -> TestResult {
         .current_dir(program("../.."))
         .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
     let said = run(&mut command, PATIENCE).await?;
-    assert!(said.contains("ran 6 blocks"), "{said}");
+    assert!(said.contains("ran 7 blocks"), "{said}");
     Ok(())
 }
 

@@ -21,7 +21,7 @@
 //! | `session` | logins, request ids and retries for the clients of memcached and Redis |
 //! | [`drain`] | tells all ports when to close their connections, and a stop when they have |
 //! | `slow_log` | logs slow requests, without their keys and values |
-//! | `pipeline`, `scan` | ordered streams of requests, and scans over all shards |
+//! | `pipeline`, `scan` | streams of requests, and scans over all shards |
 //! | `records` | reads and changes the catalog's records about rights and secrets |
 //!
 //! Invariants:
@@ -29,7 +29,7 @@
 //! - A request is validated before it is routed, so that an invalid one never takes up space in a
 //!   shard's mailbox.
 //! - A request that another node forwarded is not forwarded again.
-//! - Requests on one pipeline to the same shard take effect in the order in which they were sent.
+//! - A pipeline's requests for keys of one shard take effect in the order in which they were sent.
 //! - Tracing and metrics cost a request only a few atomic operations, unless the operator has
 //!   enabled spans.
 //!
@@ -75,7 +75,7 @@ pub use memory::bodies::{ArrivingBody, Bodies, SMALL_BODY_BYTES, time_allowed};
 pub use memory::requests::{Decoded, RequestPermit};
 pub use metering::{Meter, charge_own_user};
 pub use observation::{MethodMetrics, Observation};
-pub use operations::{Method, Operation, Pipeline, registered};
+pub use operations::{Method, Operation, registered};
 pub use outcomes::PendingOutcome;
 pub use parsing::LARGE_REQUEST_BYTES;
 pub use records::{OWN_CHANGE_TIMEOUT, Records, RightsCatchUp};

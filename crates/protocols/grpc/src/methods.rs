@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use cirrus_gateway::registered::AnyAnswer;
 use cirrus_gateway::{
-    Authenticated, Decoded, Gateway, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline,
-    RequestHead, RequestPermit,
+    Authenticated, Decoded, Gateway, LARGE_REQUEST_BYTES, Messages, Operation, RequestHead,
+    RequestPermit,
 };
 use cirrus_proto::codec::framing::OneMessage;
 use cirrus_proto::codec::{RequestDecoder, Shaped};
@@ -289,7 +289,7 @@ fn pipeline(call: Call) -> Pending {
             call.message_bytes_max,
         )?;
 
-        let responses = call.gateway.serve(call.head, Pipeline(requests)).await?;
+        let responses = call.gateway.open_pipeline(call.head, requests).await?;
         answer::stream(responses)
     })
 }

@@ -112,6 +112,21 @@ fn request(method: &str, user: &str) -> Option<Request> {
         success,
         ..Default::default()
     };
+    let call = v1::CallRequest {
+        procedure: "shop.run".into(),
+        key: key.clone(),
+        ..Default::default()
+    };
+    let execute = v1::SqlExecuteRequest {
+        database: database.clone(),
+        statements: statements.clone(),
+        request_id: None,
+    };
+    let query = v1::SqlQueryRequest {
+        database: database.clone(),
+        statements: statements.clone(),
+        consistency: 0,
+    };
     let pipelined = |request| {
         v1::PipelineRequest {
             id: 1,
@@ -150,6 +165,9 @@ fn request(method: &str, user: &str) -> Option<Request> {
         "KeyValue/Pipeline#increment" => pipelined(Pipelined::Increment(increment)),
         "KeyValue/Pipeline#batch" => pipelined(Pipelined::Batch(batch)),
         "KeyValue/Pipeline#transact" => pipelined(Pipelined::Transact(transact)),
+        "KeyValue/Pipeline#call" => pipelined(Pipelined::Call(call)),
+        "KeyValue/Pipeline#sql_execute" => pipelined(Pipelined::SqlExecute(execute)),
+        "KeyValue/Pipeline#sql_query" => pipelined(Pipelined::SqlQuery(query)),
         "Redis/Execute" => {
             let units = vec![v1::RedisUnit {
                 commands: "*2\r\n$4\r\nLLEN\r\n$1\r\nl\r\n".into(),
@@ -178,18 +196,9 @@ fn request(method: &str, user: &str) -> Option<Request> {
             ..Default::default()
         }
         .encode_to_vec(),
-        "Procedures/Call" => v1::CallRequest {
-            procedure: "shop.run".into(),
-            key,
-            ..Default::default()
-        }
-        .encode_to_vec(),
+        "Procedures/Call" => call.encode_to_vec(),
         "Live/Subscribe" => {
-            let query = Some(v1::live_query::Query::Sql(v1::SqlQueryRequest {
-                database,
-                statements,
-                consistency: 0,
-            }));
+            let query = Some(v1::live_query::Query::Sql(query));
             v1::SubscribeRequest {
                 queries: vec![v1::LiveQuery {
                     query,
@@ -198,18 +207,8 @@ fn request(method: &str, user: &str) -> Option<Request> {
             }
             .encode_to_vec()
         }
-        "Sql/Execute" => v1::SqlExecuteRequest {
-            database,
-            statements,
-            request_id: None,
-        }
-        .encode_to_vec(),
-        "Sql/Query" => v1::SqlQueryRequest {
-            database,
-            statements,
-            consistency: 0,
-        }
-        .encode_to_vec(),
+        "Sql/Execute" => execute.encode_to_vec(),
+        "Sql/Query" => query.encode_to_vec(),
         "Sql/QueryStream" => v1::SqlQueryStreamRequest {
             database,
             statements,

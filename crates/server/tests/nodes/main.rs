@@ -5,6 +5,7 @@
 mod compression;
 mod connections;
 mod every_method;
+mod pipelined_code;
 mod request_memory;
 mod standard_services;
 mod tenants;

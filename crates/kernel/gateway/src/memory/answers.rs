@@ -184,6 +184,12 @@ impl ConnectionAnswers {
 /// A part of an answer. It is counted until the connection frees it, whether or not it was sent.
 struct Held {
     bytes: Bytes,
+    _unread: Unread,
+}
+
+/// Counts bytes that wait for a connection's client, until this is dropped.
+pub(crate) struct Unread {
+    byte_count: usize,
     origin: Origin,
 }
 
@@ -200,12 +206,21 @@ impl Origin {
     /// Counts a part of the request's answer until the returned bytes are freed.
     #[inline]
     pub fn hold(&self, bytes: Bytes) -> Bytes {
-        if bytes.len() < COUNTED_FROM_BYTES {
-            return bytes;
+        match self.count_unread(bytes.len()) {
+            Some(_unread) => Bytes::from_owner(Held { bytes, _unread }),
+            None => bytes,
         }
-        self.answers.add(self.number, bytes.len());
-        Bytes::from_owner(Held {
-            bytes,
+    }
+
+    /// Counts an answer of this size, unless it is small.
+    #[inline]
+    pub(crate) fn count_unread(&self, byte_count: usize) -> Option<Unread> {
+        if byte_count < COUNTED_FROM_BYTES {
+            return None;
+        }
+        self.answers.add(self.number, byte_count);
+        Some(Unread {
+            byte_count,
             origin: self.clone(),
         })
     }
@@ -247,11 +262,11 @@ impl AsRef<[u8]> for Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for Unread {
     fn drop(&mut self) {
         self.origin
             .answers
-            .remove(self.origin.number, self.bytes.len());
+            .remove(self.origin.number, self.byte_count);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Keys and values, and their changes.
 
+use std::sync::Arc;
+
 use cirrus_proto::internal::v1::{ChangeItem, ItemOutcome};
 use cirrus_proto::{Failure, Rpc as _, v1};
 use cirrus_routing::Routed;
@@ -7,19 +9,16 @@ use prost::Message as _;
 
 use super::{Method, Operation};
 use crate::authorization::Need;
-use crate::context::RequestContext;
+use crate::context::{RequestContext, RequestHead};
 use crate::gateway::Gateway;
 use crate::memory::requests::Decoded;
+use crate::pipeline::UnorderedServer;
 use crate::redaction::{self, Audience};
 use crate::streams::Messages;
 
 static GET: Method = Method::of::<v1::GetRequest>(Need::Data);
 static SCAN: Method = Method::of::<v1::ScanRequest>(Need::Data);
 static PIPELINE: Method = Method::of::<v1::PipelineRequest>(Need::Data);
-
-/// Many requests on one stream. Those to the same shard take effect in their order; each is
-/// authorized, audited and charged by itself.
-pub struct Pipeline(pub Messages<Decoded<v1::PipelineRequest>>);
 
 /// Implements [`Operation`] for requests that go to their shard as they are.
 macro_rules! commands {
@@ -118,6 +117,27 @@ impl Operation for v1::ScanRequest {
     }
 }
 
+impl Gateway {
+    /// Like [`Self::serve`], for many requests on one stream. Each is authorized, audited and
+    /// charged by itself.
+    ///
+    /// # Errors
+    /// Those of [`Self::serve`]. A request that fails gets its failure as a response.
+    pub async fn open_pipeline(
+        self: &Arc<Self>,
+        head: RequestHead,
+        requests: Messages<Decoded<v1::PipelineRequest>>,
+    ) -> Result<Routed<Messages<v1::PipelineResponse>>, Failure> {
+        let server = UnorderedServer::new(self, &head);
+        self.serve(head, Pipeline { requests, server }).await
+    }
+}
+
+struct Pipeline {
+    requests: Messages<Decoded<v1::PipelineRequest>>,
+    server: UnorderedServer,
+}
+
 impl Operation for Pipeline {
     type Response = Messages<v1::PipelineResponse>;
 
@@ -135,10 +155,10 @@ impl Operation for Pipeline {
         context: &RequestContext,
     ) -> Result<Routed<Self::Response>, Failure> {
         gateway.cluster().check_speaks_for_cluster()?;
-        let Pipeline(requests) = self;
+        let Pipeline { requests, server } = self;
         let permit = gateway.capacity.pipelines.try_acquire(context.tenant)?;
 
-        let mut answers = gateway.pipelines.open(context, permit, requests)?;
+        let mut answers = gateway.pipelines.open(context, permit, requests, server)?;
         if context.caller.end_user().is_some() {
             answers = redaction::pipeline(answers, context.audience);
         }

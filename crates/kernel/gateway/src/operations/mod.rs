@@ -12,7 +12,6 @@ mod users;
 use cirrus_proto::{Failure, Rpc};
 use cirrus_routing::Routed;
 
-pub use self::key_value::Pipeline;
 use crate::authorization::Need;
 use crate::context::RequestContext;
 use crate::gateway::Gateway;

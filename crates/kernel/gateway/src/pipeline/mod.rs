@@ -3,7 +3,7 @@
 //! [`lane`] decides when a request may be sent without overtaking another one to the same shard,
 //! [`stream`] runs requests and collects their answers, and [`relay`] sends them to the shard's
 //! leader if that is another node. [`barriers`] keeps a request with keys of several shards in
-//! order in all of them.
+//! order in all of them. Calls and SQL are [`unordered`], and bypass the lanes.
 
 mod answered;
 mod barriers;
@@ -13,6 +13,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 mod translate;
+mod unordered;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,9 +37,11 @@ use self::lane::Runner;
 use self::stream::{Bounds, Job, OpenPipeline, Outcome, Routing};
 pub(crate) use self::translate::METRICS;
 use self::translate::{Operation, ordered_read, response_of_ordered_read, response_of_reply};
+pub(crate) use self::unordered::UnorderedServer;
+use self::unordered::{Served, UnorderedRequest};
 use crate::context::{Deadlines, RequestContext};
 use crate::forwarder::Forwarder;
-use crate::memory::requests::Decoded;
+use crate::memory::requests::{Decoded, RequestPermit};
 use crate::shards::{Shards, read_span, reply_kind, request_span};
 use crate::slow_log::{self, SlowRequest, Subject};
 use crate::streams::{Messages, Stopping};
@@ -79,6 +82,7 @@ impl Pipelines {
         context: &RequestContext,
         _permit: Permit,
         requests: Messages<Decoded<PipelineRequest>>,
+        server: UnorderedServer,
     ) -> Result<Messages<PipelineResponse>, Failure> {
         let rights = self.shards.rights();
         rights.check_caller(&rights.policy(), &context.caller, context.method)?;
@@ -94,6 +98,7 @@ impl Pipelines {
         let routes = Routes {
             shards: self.shards.clone(),
             forwarder: self.forwarder.clone(),
+            server,
             context: context.clone(),
             _permit,
         };
@@ -114,6 +119,7 @@ impl Pipelines {
 struct Routes {
     shards: Arc<Shards>,
     forwarder: Arc<dyn Forwarder>,
+    server: UnorderedServer,
     context: RequestContext,
     _permit: Permit,
 }
@@ -205,6 +211,14 @@ impl Routing for Routes {
             outcome,
         };
         log.write(Some(&self.context), &request);
+    }
+
+    fn serve(
+        &self,
+        request: UnorderedRequest,
+        memory: RequestPermit,
+    ) -> BoxFuture<'static, Served> {
+        self.server.serve(request, memory)
     }
 
     fn open(

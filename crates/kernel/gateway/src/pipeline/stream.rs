@@ -1,9 +1,9 @@
 //! An open pipeline. It is a stream of answers, and polling it also reads requests and runs them.
 //!
-//! Neither the stream nor a request needs its own task. gRPC polls the stream, and each poll
-//! collects all finished answers. Answers to commands that were committed together are therefore
-//! sent in one frame. Commands keep the order in which they were read, since starting a command
-//! puts it into its shard's mailbox immediately.
+//! Neither the stream nor a request for keys needs its own task. gRPC polls the stream, and each
+//! poll collects all finished answers. Answers to commands that were committed together are
+//! therefore sent in one frame. Commands keep the order in which they were read, since starting a
+//! command puts it into its shard's mailbox immediately.
 //!
 //! While answers wait to be sent, or too many requests are running, no request is read. As a
 //! result, flow control slows down a client that does not read its answers.
@@ -36,7 +36,8 @@ use self::reading::Queued;
 use super::barriers::Barriers;
 use super::lane::{Access, Lane, Runner, Step};
 use super::relay::Relay;
-use super::translate::{METRICS, Operation, response_of_failure};
+use super::translate::{Arrival, METRICS, Operation, response_of_failure};
+use super::unordered::{Served, UnorderedRequest, UnorderedRequests};
 use crate::memory::requests::{Decoded, RequestPermit};
 use crate::observation::OK;
 use crate::streams::Messages;
@@ -78,6 +79,9 @@ pub(super) trait Routing: Send + Unpin + 'static {
     fn queue_for_turn(&self) -> BoxFuture<'static, Turn>;
     /// Logs a request that has been answered, if it was slow.
     fn log_if_slow(&self, operation: &Operation, took: Duration, response: &Response);
+    /// Serves a request that keeps no order, on whichever node leads its shard.
+    fn serve(&self, request: UnorderedRequest, memory: RequestPermit)
+    -> BoxFuture<'static, Served>;
     /// Opens a pipeline to another node.
     fn open(
         &self,
@@ -86,7 +90,7 @@ pub(super) trait Routing: Send + Unpin + 'static {
     ) -> Opening<PipelineResponse>;
 }
 
-/// A request that has not been answered.
+/// A request for keys that has not been answered.
 #[derive(Debug)]
 pub(super) struct Pending {
     number: u64,
@@ -151,6 +155,7 @@ pub(super) struct OpenPipeline<S, R, F> {
     /// Nothing more is read until this request has had its turn.
     queued: Option<Box<Queued>>,
     running: FuturesUnordered<F>,
+    unordered: UnorderedRequests,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
     lanes: Vec<Lane<Pending>>,
     /// The requests with keys of several shards, and those that wait behind them before they enter
@@ -173,6 +178,7 @@ pub(super) struct OpenPipeline<S, R, F> {
     /// Total size of the values in `ready`, in bytes.
     ready_bytes: usize,
     next_number: u64,
+    /// The number of requests for keys that have not been answered.
     in_flight: usize,
     in_flight_bytes: usize,
 }
@@ -211,6 +217,7 @@ where
             closed: None,
             queued: None,
             running: FuturesUnordered::new(),
+            unordered: UnorderedRequests::default(),
             lanes: Vec::new(),
             barriers: Barriers::default(),
             relays: HashMap::new(),
@@ -225,30 +232,39 @@ where
         }
     }
 
-    /// Checks a request that has just been read, and sends it on its way or refuses it.
+    /// Sends a request that has just been read on its way, or refuses it.
     fn accept(&mut self, decoded: Decoded<PipelineRequest>, now: Instant) {
-        let request = decoded.message;
+        let PipelineRequest { id, request } = decoded.message;
+        match Arrival::of(self.shards.caller(), request) {
+            Ok(Arrival::Keys(operation)) => self.accept_keys(id, operation, decoded.permit, now),
+            Ok(Arrival::Unordered(request)) => {
+                let request_bytes = request.encoded_len();
+                let serving = self.shards.serve(request, decoded.permit);
+                self.unordered.start(id, request_bytes, serving);
+            }
+            Err(failure) => self.refuse(id, failure),
+        }
+    }
+
+    /// Checks a request for keys, and passes it to its lane or refuses it.
+    fn accept_keys(&mut self, id: u64, operation: Operation, memory: RequestPermit, now: Instant) {
         let number = self.next_number;
         self.next_number += 1;
 
-        let operation = match Operation::of(self.shards.caller(), request.request) {
-            Ok(operation) => operation,
-            Err(failure) => return self.refuse(request.id, failure),
-        };
         let shard_id = match self.shards.check(&operation) {
             Ok(shard_id) => shard_id,
             Err(failure) => {
                 METRICS[operation.kind()].record(failure.code().into(), Duration::ZERO);
-                return self.refuse(request.id, failure);
+                return self.refuse(id, failure);
             }
         };
 
         if let Operation::Command(command) = &operation {
-            decoded.permit.extend_to(command);
+            memory.extend_to(command);
         }
         let pending = Pending {
             number,
-            id: request.id,
+            id,
             shard_id,
             span: operation.slot_span(),
             kind: operation.kind(),
@@ -256,11 +272,21 @@ where
             started: now,
             access: operation.access(),
             operation,
-            _memory: decoded.permit,
+            _memory: memory,
         };
         self.in_flight += 1;
         self.in_flight_bytes += pending.size;
         self.admit(pending);
+    }
+
+    fn unanswered_count(&self) -> usize {
+        self.in_flight + self.unordered.len()
+    }
+
+    /// Whether the unanswered requests have reached one of the pipeline's limits.
+    fn is_full(&self) -> bool {
+        let bytes = self.in_flight_bytes + self.unordered.request_bytes();
+        self.unanswered_count() >= self.bounds.requests || bytes >= self.bounds.bytes
     }
 
     /// Answers a request that has never been in flight.
@@ -479,6 +505,10 @@ where
                 this.ready_bytes -= response.response.as_ref().map_or(0, value_bytes);
                 return Poll::Ready(Some(Ok(response)));
             }
+            // These answers need no room. They take theirs already, and only sending frees it.
+            if let Poll::Ready(answer) = this.unordered.poll_answer(context) {
+                return Poll::Ready(Some(answer));
+            }
 
             let mut progress = false;
             if this.poll_room(context) {
@@ -498,7 +528,7 @@ where
             if progress || !this.ready.is_empty() {
                 continue;
             }
-            if this.in_flight > 0 || this.closed.is_none() {
+            if this.unanswered_count() > 0 || this.closed.is_none() {
                 return Poll::Pending;
             }
 

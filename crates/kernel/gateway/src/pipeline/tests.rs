@@ -5,6 +5,7 @@
 
 mod across_shards;
 mod splits;
+mod unordered;
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -23,12 +24,13 @@ use cirrus_proto::{Failure, Reason, ShardMap};
 use cirrus_routing::{BrokenStream, Opening};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::lane::Runner;
 use super::stream::{Bounds, Job, OpenPipeline, Outcome, Routing};
 use super::translate::Operation;
+use super::unordered::{Served, UnorderedRequest};
 use crate::memory::requests::{Decoded, RequestPermit};
 
 const SHARDS: u32 = 4;
@@ -55,8 +57,15 @@ struct World {
     /// Whether other requests take the caller's share whenever some of it is free.
     is_share_taken: AtomicBool,
     turns: AtomicUsize,
+    /// Whether running calls wait in their caller's queue, where no turn comes.
+    are_calls_queued: AtomicBool,
     /// Whether shard 1 has been split.
     is_split: AtomicBool,
+    /// The number of calls that have begun, and of those that have ended.
+    begun_calls: AtomicUsize,
+    ended_calls: AtomicUsize,
+    /// Calls of the procedure "slow" wait for this.
+    may_slow_calls_end: watch::Sender<bool>,
     /// The other node's answers, if the test gives them itself.
     scripted: Mutex<Option<mpsc::UnboundedReceiver<Result<PipelineResponse, BrokenStream>>>>,
     /// The requests that the other node has received in that case.
@@ -114,11 +123,17 @@ impl Routing for Routes {
     }
 
     fn waiting(&self) -> usize {
+        if self.0.are_calls_queued.load(Ordering::Relaxed) {
+            return self.0.begun_calls.load(Ordering::Relaxed);
+        }
         usize::from(!self.has_share())
     }
 
     fn queue_for_turn(&self) -> BoxFuture<'static, Turn> {
         self.0.turns.fetch_add(1, Ordering::Relaxed);
+        if self.0.are_calls_queued.load(Ordering::Relaxed) {
+            return Box::pin(std::future::pending());
+        }
         Box::pin(async {
             tokio::task::yield_now().await;
             Turn::default()
@@ -127,6 +142,25 @@ impl Routing for Routes {
 
     fn has_room(&self) -> bool {
         !self.0.is_full.load(Ordering::Relaxed)
+    }
+
+    fn serve(&self, request: UnorderedRequest, _: RequestPermit) -> BoxFuture<'static, Served> {
+        let UnorderedRequest::Call(call) = request else {
+            unreachable!("these tests send no SQL")
+        };
+        let world = Arc::clone(&self.0);
+        Box::pin(async move {
+            world.begun_calls.fetch_add(1, Ordering::Relaxed);
+            if call.procedure == "slow" {
+                let mut may_end = world.may_slow_calls_end.subscribe();
+                may_end.wait_for(|may_end| *may_end).await.unwrap();
+            }
+            world.ended_calls.fetch_add(1, Ordering::Relaxed);
+            Served {
+                response: Response::Call(Box::default()),
+                _unread: None,
+            }
+        })
     }
 
     fn open(

@@ -13,9 +13,16 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, routing};
 
 use super::lane::Access;
+use super::unordered::UnorderedRequest;
 use crate::observation::MethodMetrics;
 
-/// A validated request from a pipeline.
+/// A request from a pipeline, by the way that it takes.
+pub(super) enum Arrival {
+    Keys(Operation),
+    Unordered(UnorderedRequest),
+}
+
+/// A request for keys.
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
     Get(GetRequest),
@@ -23,25 +30,30 @@ pub(super) enum Operation {
     Command(Arc<Command>),
 }
 
-impl Operation {
-    pub(super) fn of(caller: &Caller, request: Option<Request>) -> Result<Operation, Failure> {
-        let kind = match request {
-            Some(Request::Get(get)) => return Ok(Operation::Get(get)),
-            Some(Request::Put(put)) => command::Kind::Put(put),
-            Some(Request::Delete(delete)) => command::Kind::Delete(delete),
-            Some(Request::Increment(increment)) => command::Kind::Increment(increment),
-            Some(Request::Batch(batch)) => command::Kind::Batch(batch),
-            Some(Request::Transact(transact)) => command::Kind::Transact(transact),
-            None => {
-                return Err(Failure::invalid_field(
-                    "request",
-                    "must be set to one of get, put, delete, increment, batch and transact",
-                ));
-            }
+impl Arrival {
+    pub(super) fn of(caller: &Caller, request: Option<Request>) -> Result<Arrival, Failure> {
+        let Some(request) = request else {
+            let problem = "must be set to one of get, put, delete, increment, batch, transact, \
+                           call, sql_execute and sql_query";
+            return Err(Failure::invalid_field("request", problem));
         };
-        Ok(Operation::Command(Arc::new(Command::of(caller, kind))))
-    }
 
+        let command = |kind| Arrival::Keys(Operation::Command(Arc::new(Command::of(caller, kind))));
+        Ok(match request {
+            Request::Get(get) => Arrival::Keys(Operation::Get(get)),
+            Request::Put(put) => command(command::Kind::Put(put)),
+            Request::Delete(delete) => command(command::Kind::Delete(delete)),
+            Request::Increment(increment) => command(command::Kind::Increment(increment)),
+            Request::Batch(batch) => command(command::Kind::Batch(batch)),
+            Request::Transact(transact) => command(command::Kind::Transact(transact)),
+            Request::Call(call) => Arrival::Unordered(UnorderedRequest::Call(call)),
+            Request::SqlExecute(sql) => Arrival::Unordered(UnorderedRequest::SqlExecute(sql)),
+            Request::SqlQuery(sql) => Arrival::Unordered(UnorderedRequest::SqlQuery(sql)),
+        })
+    }
+}
+
+impl Operation {
     /// Converts the operation back into a message, so that it can be sent to another node.
     pub(super) fn into_request(self) -> Option<Request> {
         match self {
@@ -176,11 +188,10 @@ mod tests {
 
     use std::time::Duration;
 
-    use cirrus_proto::Reason;
     use cirrus_proto::v1::{GetResponse, TransactResult};
+    use cirrus_proto::{Reason, v1};
 
     use super::*;
-    use cirrus_proto::v1;
 
     #[test]
     fn a_request_survives_the_way_to_a_command_and_back() {
@@ -207,12 +218,15 @@ mod tests {
             Request::Transact(v1::TransactRequest::default()),
         ];
         for (kind, request) in requests.into_iter().enumerate() {
-            let operation = Operation::of(&Caller::default(), Some(request.clone())).unwrap();
+            let arrival = Arrival::of(&Caller::default(), Some(request.clone()));
+            let Ok(Arrival::Keys(operation)) = arrival else {
+                panic!("{request:?} is a request for keys")
+            };
             assert_eq!(operation.kind(), kind);
             assert_eq!(operation.into_request(), Some(request));
         }
         assert_eq!(
-            Operation::of(&Caller::default(), None).unwrap_err().reason,
+            Arrival::of(&Caller::default(), None).err().unwrap().reason,
             Reason::InvalidField
         );
     }

@@ -12,6 +12,10 @@ use super::{Closed, Job, OpenPipeline, Outcome, READ_AT_ONCE, Routing};
 use crate::drain;
 use crate::memory::requests::Decoded;
 
+/// A pipeline with unordered requests waits for a turn once this many of its caller's requests are
+/// queued. That is far below the length at which the queue refuses requests.
+const QUEUED_MAX: usize = 32;
+
 /// A request that has arrived while its caller had no share left.
 pub(super) struct Queued {
     request: Decoded<PipelineRequest>,
@@ -55,19 +59,14 @@ where
             self.accept(queued.request, Instant::now());
         }
 
-        while self.closed.is_none() && count < READ_AT_ONCE {
-            let is_full =
-                self.in_flight >= self.bounds.requests || self.in_flight_bytes >= self.bounds.bytes;
-            if is_full {
-                break;
-            }
-
+        while self.closed.is_none() && count < READ_AT_ONCE && !self.is_full() {
             match self.requests.poll_next_unpin(context) {
                 Poll::Pending => break,
                 Poll::Ready(Some(Ok(request))) => {
-                    // Requests that have arrived together share a turn, as far as the share
-                    // reaches.
-                    let has_turn = count > 0 || self.shards.waiting() == 0;
+                    let has_turn = match count {
+                        0 => self.shards.waiting() == 0,
+                        _ => self.may_share_turn(),
+                    };
                     count += 1;
                     if !has_turn || !self.shards.has_share() {
                         self.wait_for_turn(request);
@@ -81,6 +80,12 @@ where
         }
         drop(turn);
         count > 0
+    }
+
+    /// Whether the next request may use the turn of those that have arrived with it. Requests for
+    /// keys use up the share, which ends the turn. Unordered ones may join the queue instead.
+    fn may_share_turn(&self) -> bool {
+        self.unordered.len() == 0 || self.shards.waiting() < QUEUED_MAX
     }
 
     /// Puts a request behind the caller's others that wait for its share.
