@@ -61,14 +61,9 @@ impl System {
                 self == System::Cirrus,
                 "--mode pipeline is only supported for Cirrus, not for {self}"
             );
-            anyhow::ensure!(
-                !operation.runs_scripts(),
-                "--mode pipeline does not support procedure calls; use --mode unary"
-            );
             let is_sequential = matches!(
                 operation,
                 Operation::Scan
-                    | Operation::SqlUpdate
                     | Operation::Watch
                     | Operation::YcsbD
                     | Operation::YcsbE
@@ -279,7 +274,7 @@ mod tests {
         );
         assert!(
             System::Cirrus
-                .require_support(Operation::Call, Mode::Pipeline)
+                .require_support(Operation::Scan, Mode::Pipeline)
                 .is_err()
         );
         assert!(

@@ -8,6 +8,7 @@
 //!
 //! With `--separate-connections`, each of the bench's clients has a `cirrus-client` of its own.
 
+mod code;
 pub(crate) mod pipeline;
 #[cfg(test)]
 mod tests;
@@ -22,10 +23,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use cirrus_client::{Authorization, Client, ClientConfig, ClientError};
 use cirrus_proto::v1::cluster_client::ClusterClient;
-use cirrus_proto::v1::{
-    CallRequest, GetRequest, PutRequest, ScanRequest, SqlDatabase, SqlExecuteRequest, SqlStatement,
-    StatusRequest,
-};
+use cirrus_proto::v1::{CallRequest, GetRequest, PutRequest, ScanRequest, StatusRequest};
 use pipeline::Pipeline;
 use tokio::task::JoinHandle;
 use tonic::service::interceptor::InterceptedService;
@@ -35,66 +33,6 @@ use super::{Driver, ServerTime, Session, grpc, patiently};
 use crate::cart;
 use crate::recorder::OperationError;
 use crate::workload::Operation;
-
-/// The library that `--op call` uses: a read-modify-write of two keys, in the style of LightCloud's
-/// scripts.
-const LIBRARY: &str = "bench";
-const LIBRARY_SOURCE: &str = "\
-function incr(key, amount)
-    local sum = tonumber(_get(key) or '0') + tonumber(amount)
-    _put(key, tostring(sum))
-    local total = '{' .. key .. '}/total'
-    _put(total, tostring(tonumber(_get(total) or '0') + tonumber(amount)))
-    return sum
-end
-
-function transfer(from, to, amount)
-    _put(from, tostring(tonumber(_get(from) or '0') - tonumber(amount)))
-    _put(to, tostring(tonumber(_get(to) or '0') + tonumber(amount)))
-    return 1
-end
-
-function cycle(queue, job)
-    local function append()
-        kv.put(string.format('{%s}/job/%012d', queue, kv.incr('{' .. queue .. '}/count')), job)
-    end
-    local first = kv.scan('{' .. queue .. '}/job/', {limit = 1})[1]
-    if first then
-        kv.delete(first.key)
-    else
-        for _ = 1, 99 do append() end
-    end
-    append()
-    return 1
-end
-";
-/// `--op queue` calls this. The queue always has 100 jobs.
-const QUEUE_PROCEDURE: &str = "bench.cycle";
-const QUEUE: &[u8] = b"bench/queue";
-const PROCEDURE: &str = "bench.incr";
-/// `--op transfer` calls this. It reads and writes as many keys as [`PROCEDURE`].
-const TRANSFER_PROCEDURE: &str = "bench.transfer";
-
-/// The library of `--op cart`. Its source follows [`cart::ADD_ITEM`].
-const CART_LIBRARY: &str = "bench_cart";
-const CART_SOURCE: &str = "
-function add(key)
-    local cart = json.decode(kv.get(key))
-    local total = add_item(cart)
-    kv.put(key, json.encode(cart))
-    return total
-end
-";
-const CART_PROCEDURE: &str = "bench_cart.add";
-
-/// The user and the name of the database of `--op sql-update`.
-const DATABASE_USER: &[u8] = b"bench";
-const DATABASE_NAME: &str = "counter";
-const CREATE_COUNTER: [&str; 2] = [
-    "CREATE TABLE IF NOT EXISTS counters (id INTEGER PRIMARY KEY, n INTEGER)",
-    "INSERT OR IGNORE INTO counters VALUES (1, 0)",
-];
-const UPDATE_COUNTER: &str = "UPDATE counters SET n = n + 1 WHERE id = 1";
 
 /// How often to refresh the shard map. Waiting for an error is not enough, since a pipeline does
 /// not notice when a node forwards its requests.
@@ -185,7 +123,8 @@ impl CirrusDriver {
             let connection = connections[number % connections.len()].clone();
             nodes.push((address.clone(), connection));
         }
-        Pipeline::new(self.client.clone(), nodes, number, window)
+        let script_us = self.script_us.clone();
+        Pipeline::new(self.client.clone(), nodes, number, window, script_us)
     }
 }
 
@@ -229,13 +168,14 @@ impl Driver for CirrusDriver {
 
     async fn prepare(&self, operation: Operation) -> anyhow::Result<()> {
         if operation == Operation::Cart {
-            let source = [cart::ADD_ITEM, CART_SOURCE].concat();
-            self.upload(CART_LIBRARY, source).await?;
+            let source = [cart::ADD_ITEM, code::CART_SOURCE].concat();
+            self.upload(code::CART_LIBRARY, source).await?;
         } else if operation.runs_scripts() {
-            self.upload(LIBRARY, LIBRARY_SOURCE.to_owned()).await?;
+            self.upload(code::LIBRARY, code::LIBRARY_SOURCE.to_owned())
+                .await?;
         }
         if operation == Operation::SqlUpdate {
-            let creating = self.client.raw().send(execute_request(&CREATE_COUNTER));
+            let creating = self.client.raw().send(code::create_counter());
             creating.await.context("creating the database")?;
         }
         Ok(())
@@ -317,50 +257,15 @@ impl Session for CirrusSession {
     }
 
     async fn call(&mut self, key: Bytes) -> Result<(), OperationError> {
-        let call = CallRequest {
-            procedure: PROCEDURE.to_owned(),
-            key,
-            args: vec![Bytes::from_static(b"1")],
-            ..Default::default()
-        };
-        let sum = self.run_procedure(call).await?;
-
-        // The call has added one, so the counter must be positive.
-        match std::str::from_utf8(&sum).map(str::parse::<i64>) {
-            Ok(Ok(1..)) => Ok(()),
-            _ => Err(OperationError::new(
-                "WRONG_RESULT",
-                format!("an increment returned {sum:?}; expected a positive number"),
-            )),
-        }
+        code::check_sum(&self.run_procedure(code::increment(key)).await?)
     }
 
     async fn transfer(&mut self, key: Bytes, to: Bytes) -> Result<(), OperationError> {
-        let procedure = TRANSFER_PROCEDURE.to_owned();
-        let args = vec![Bytes::from_static(b"1")];
-        let call = CallRequest {
-            procedure,
-            key,
-            more_keys: vec![to],
-            args,
-            ..Default::default()
-        };
-        self.run_procedure(call).await.map(drop)
+        self.run_procedure(code::transfer(key, to)).await.map(drop)
     }
 
     async fn add_to_cart(&mut self, key: Bytes) -> Result<i64, OperationError> {
-        let call = CallRequest {
-            procedure: CART_PROCEDURE.to_owned(),
-            key,
-            ..Default::default()
-        };
-        let result = self.run_procedure(call).await?;
-
-        let total = String::from_utf8_lossy(&result);
-        total.parse().map_err(|_| {
-            let problem = format!("the cart procedure returned {total:?}; expected a number");
-            OperationError::new("WRONG_RESULT", problem)
-        })
+        code::cart_total(&self.run_procedure(code::add_to_cart(key)).await?)
     }
 
     async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<u64, OperationError> {
@@ -375,46 +280,11 @@ impl Session for CirrusSession {
     }
 
     async fn cycle(&mut self, job: Bytes) -> Result<(), OperationError> {
-        let call = CallRequest {
-            procedure: QUEUE_PROCEDURE.to_owned(),
-            key: QUEUE.into(),
-            args: vec![job],
-            ..Default::default()
-        };
-        self.run_procedure(call).await.map(drop)
+        self.run_procedure(code::cycle(job)).await.map(drop)
     }
 
     async fn update_row(&mut self) -> Result<(), OperationError> {
-        let request = execute_request(&[UPDATE_COUNTER]);
-        let answer = self.client.raw().send(request).await?;
-        match answer.results.first() {
-            Some(result) if result.affected_rows == 1 => Ok(()),
-            other => Err(OperationError::new(
-                "WRONG_RESULT",
-                format!(
-                    "an UPDATE changed {} rows; expected 1",
-                    other.map_or(0, |result| result.affected_rows)
-                ),
-            )),
-        }
-    }
-}
-
-/// Returns a request that runs these statements on the shared database.
-fn execute_request(statements: &[&str]) -> SqlExecuteRequest {
-    let database = SqlDatabase {
-        dbfile: 0,
-        user: Bytes::from_static(DATABASE_USER),
-        dbname: DATABASE_NAME.to_owned(),
-    };
-    let statement = |sql: &&str| SqlStatement {
-        sql: (*sql).to_owned(),
-        ..Default::default()
-    };
-    SqlExecuteRequest {
-        database: Some(database),
-        statements: statements.iter().map(statement).collect(),
-        request_id: None,
+        code::check_update(&self.client.raw().send(code::update_counter()).await?)
     }
 }
 

@@ -7,21 +7,26 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cirrus_client::{Client, Reason};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::pipeline_request::Request as Kind;
 use cirrus_proto::v1::pipeline_response::Response as Outcome;
-use cirrus_proto::v1::{GetRequest, PipelineRequest, PipelineResponse, PutRequest};
+use cirrus_proto::v1::{CallRequest, GetRequest, PipelineRequest, PipelineResponse, PutRequest};
 use futures::FutureExt as _;
 use futures::stream::{SelectAll, Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
 
-use super::{Connection, require_applied};
+use super::{Connection, code, require_applied};
+use crate::cart;
 use crate::driver::{Answer, grpc};
 use crate::recorder::OperationError;
 use crate::workload::Request;
@@ -33,13 +38,79 @@ pub(crate) struct Pipeline {
     lanes: Vec<Lane>,
     lane_of_address: HashMap<String, usize>,
     answers: SelectAll<Pin<Box<dyn Stream<Item = Arrival> + Send>>>,
-    /// The lane of each request in flight, by request id.
-    in_flight: Vec<Option<usize>>,
+    /// By request id.
+    in_flight: Vec<Option<InFlight>>,
     /// Requests that failed without an answer, for example because their stream broke.
     failed: VecDeque<(usize, OperationError)>,
     /// Picks the lane (modulo the number of lanes) while a shard's leader is unknown. Any node
     /// forwards the request to the leader.
     fallback: usize,
+    /// Total CPU time of all calls, as reported in their answers, in microseconds.
+    script_us: Arc<AtomicU64>,
+}
+
+/// Checks the result of a call.
+type ResultCheck = fn(&[u8]) -> Result<(), OperationError>;
+
+const ANY_RESULT: ResultCheck = |_| Ok(());
+
+#[derive(Clone, Copy)]
+struct InFlight {
+    lane: usize,
+    check: ResultCheck,
+}
+
+/// A request in the form in which a pipeline sends it.
+struct Prepared {
+    /// Determines the request's shard.
+    key: Bytes,
+    kind: Kind,
+    check: ResultCheck,
+}
+
+impl Prepared {
+    /// Returns `None` for a request that a pipeline cannot carry.
+    fn of(request: Request) -> Option<Prepared> {
+        let plain = |key: Bytes, kind: Kind| Prepared {
+            key,
+            kind,
+            check: ANY_RESULT,
+        };
+        let call = |call: CallRequest, check: ResultCheck| Prepared {
+            key: call.key.clone(),
+            kind: Kind::Call(call),
+            check,
+        };
+
+        Some(match request {
+            Request::Put { key, value } => {
+                let put = PutRequest {
+                    key,
+                    value,
+                    ..PutRequest::default()
+                };
+                plain(put.key.clone(), Kind::Put(put))
+            }
+            Request::Get { key } => {
+                let get = GetRequest {
+                    key,
+                    ..GetRequest::default()
+                };
+                plain(get.key.clone(), Kind::Get(get))
+            }
+            Request::Call { key } => call(code::increment(key), code::check_sum),
+            Request::Transfer { from, to } => call(code::transfer(from, to), ANY_RESULT),
+            Request::AddToCart { key } => call(code::add_to_cart(key), |result| {
+                cart::check_total(code::cart_total(result)?)
+            }),
+            Request::Cycle { value } => call(code::cycle(value), ANY_RESULT),
+            Request::SqlUpdate => {
+                let update = Kind::SqlExecute(code::update_counter());
+                plain(code::DATABASE_USER.into(), update)
+            }
+            Request::Modify { .. } | Request::Scan { .. } => return None,
+        })
+    }
 }
 
 /// The connection to one node.
@@ -64,6 +135,7 @@ impl Pipeline {
         nodes: Vec<(String, Connection)>,
         number: usize,
         window: usize,
+        script_us: Arc<AtomicU64>,
     ) -> Pipeline {
         let mut lanes = Vec::new();
         let mut lane_of_address = HashMap::new();
@@ -81,6 +153,7 @@ impl Pipeline {
             in_flight: vec![None; window],
             failed: VecDeque::new(),
             fallback: number,
+            script_us,
         }
     }
 
@@ -128,59 +201,35 @@ impl Pipeline {
     fn break_stream(&mut self, lane: usize, status: &Status) {
         self.lanes[lane].sender = None;
         let error = grpc::operation_error(status, Failure::from_status(status));
-        for (id, request_lane) in self.in_flight.iter_mut().enumerate() {
-            if *request_lane == Some(lane) {
-                *request_lane = None;
+        for (id, request) in self.in_flight.iter_mut().enumerate() {
+            if request.take_if(|request| request.lane == lane).is_some() {
                 self.failed.push_back((id, error.clone()));
             }
         }
     }
 
-    /// Marks a request as answered, and returns its id. Returns `None` if it is not in flight.
-    fn mark_answered(&mut self, answer: &PipelineResponse) -> Option<usize> {
+    /// Marks a request as answered, and returns it with its id. Returns `None` if it is not in
+    /// flight.
+    fn mark_answered(&mut self, answer: &PipelineResponse) -> Option<(usize, InFlight)> {
         let id = usize::try_from(answer.id).ok()?;
-        let was_in_flight = self.in_flight.get_mut(id)?.take().is_some();
-        was_in_flight.then_some(id)
+        Some((id, self.in_flight.get_mut(id)?.take()?))
     }
 
     /// Sends a request. `id` must be below the window, and must not belong to another request in
     /// flight.
     pub(crate) fn submit(&mut self, id: usize, request: Request) {
-        let (lane, kind) = match request {
-            Request::Put { key, value } => (
-                self.lane_for(&key),
-                Kind::Put(PutRequest {
-                    key,
-                    value,
-                    ..PutRequest::default()
-                }),
-            ),
-            Request::Get { key } => (
-                self.lane_for(&key),
-                Kind::Get(GetRequest {
-                    key,
-                    ..GetRequest::default()
-                }),
-            ),
-            Request::Call { .. }
-            | Request::Transfer { .. }
-            | Request::AddToCart { .. }
-            | Request::Modify { .. }
-            | Request::Scan { .. }
-            | Request::Cycle { .. }
-            | Request::SqlUpdate => {
-                let error =
-                    OperationError::new("UNSUPPORTED", "a pipeline carries only puts and gets");
-                self.failed.push_back((id, error));
-                return;
-            }
+        let Some(Prepared { key, kind, check }) = Prepared::of(request) else {
+            let error = OperationError::new("UNSUPPORTED", "a pipeline cannot carry this request");
+            self.failed.push_back((id, error));
+            return;
         };
+        let lane = self.lane_for(&key);
 
         let sender = match self.lanes[lane].sender.take() {
             Some(sender) => sender,
             None => self.open(lane),
         };
-        self.in_flight[id] = Some(lane);
+        self.in_flight[id] = Some(InFlight { lane, check });
         // If the stream is already broken, its final error will fail this request, too.
         drop(sender.send(PipelineRequest {
             id: id as u64,
@@ -203,7 +252,12 @@ impl Pipeline {
             match arrival.result {
                 Err(status) => self.break_stream(arrival.lane, &status),
                 Ok(answer) => match self.mark_answered(&answer) {
-                    Some(id) => return (id, outcome(answer.response)),
+                    Some((id, request)) => {
+                        if let Some(Outcome::Call(call)) = &answer.response {
+                            self.script_us.fetch_add(call.cpu_us, Relaxed);
+                        }
+                        return (id, outcome(answer.response, request.check));
+                    }
                     None => {
                         let message = format!(
                             "the node answered request {}, which is not in flight",
@@ -217,10 +271,12 @@ impl Pipeline {
     }
 }
 
-fn outcome(answer: Option<Outcome>) -> Result<Answer, OperationError> {
+fn outcome(answer: Option<Outcome>, check: ResultCheck) -> Result<Answer, OperationError> {
     match answer {
         Some(Outcome::Put(put)) => require_applied(put.applied).map(|()| Answer::Done),
         Some(Outcome::Get(get)) => Ok(Answer::Value(get.found.then_some(get.value.len()))),
+        Some(Outcome::Call(call)) => check(&call.result).map(|()| Answer::Done),
+        Some(Outcome::SqlExecute(update)) => code::check_update(&update).map(|()| Answer::Done),
         Some(Outcome::Failure(failure)) => {
             let kind = match Reason::parse(&failure.reason) {
                 Some(reason) => reason.as_str(),

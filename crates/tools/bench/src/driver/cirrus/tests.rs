@@ -98,6 +98,27 @@ impl FakeNode {
             ..Default::default()
         }
     }
+
+    fn run(&self, call: &CallRequest) -> Result<v1::CallResponse, Status> {
+        let (library, function) = call.procedure.split_once('.').unwrap();
+        let source = self
+            .world
+            .libraries
+            .lock()
+            .get(library)
+            .cloned()
+            .ok_or_else(|| Status::not_found("library"))?;
+        assert!(String::from_utf8_lossy(&source).contains(&format!("function {function}(")));
+        let mut values = self.world.values.lock();
+        let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).parse::<i64>().unwrap();
+        let sum = values.get(&call.key).map_or(0, text) + text(&call.args[0]);
+        let result = Bytes::from(sum.to_string());
+        values.insert(call.key.clone(), result.clone());
+        Ok(v1::CallResponse {
+            result,
+            ..Default::default()
+        })
+    }
 }
 
 #[tonic::async_trait]
@@ -141,6 +162,9 @@ impl KeyValue for FakeNode {
                 pipeline_request::Request::Get(get) => {
                     pipeline_response::Response::Get(node.read(&get.key))
                 }
+                pipeline_request::Request::Call(call) => {
+                    pipeline_response::Response::Call(Box::new(node.run(&call)?))
+                }
                 other => panic!("{other:?}"),
             };
             Ok(v1::PipelineResponse {
@@ -176,28 +200,7 @@ impl Procedures for FakeNode {
 
     async fn call(&self, request: Request<CallRequest>) -> Answer<v1::CallResponse> {
         let call = request.into_inner();
-        let (library, function) = call.procedure.split_once('.').unwrap();
-        let source = self
-            .world
-            .libraries
-            .lock()
-            .get(library)
-            .cloned()
-            .ok_or_else(|| Status::not_found("library"))?;
-        assert!(String::from_utf8_lossy(&source).contains(&format!("function {function}(")));
-        let mut values = self.world.values.lock();
-        let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).parse::<i64>().unwrap();
-        let sum = values.get(&call.key).map_or(0, text) + text(&call.args[0]);
-        let result = Bytes::from(sum.to_string());
-        values.insert(call.key.clone(), result.clone());
-        drop(values);
-        self.answer(
-            &call.key,
-            v1::CallResponse {
-                result,
-                ..Default::default()
-            },
-        )
+        self.answer(&call.key, self.run(&call)?)
     }
 }
 
