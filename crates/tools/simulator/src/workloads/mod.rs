@@ -17,6 +17,7 @@
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
 //! | `withdrawals` | withdraws a schema's version while users write, and then undoes or repeats it | that no further database runs it, and that the status names exactly those that have |
+//! | `pipelines` | sends calls on pipelines, and repeats those with request ids | that none takes effect twice, and that each response is true |
 //! | `memcached` | counts through memcached's protocol | that the node's own retries count nothing twice |
 //! | `redis` | appends to lists in MULTI, blocks a worker, runs scripts, and publishes | that the history is strictly serializable, the worker is woken, TIME rises, and subscribers miss nothing |
 //! | `post` | sets timers and sends messages, pauses them, and drops some | that each takes effect once and in order, also in restores |
@@ -39,6 +40,7 @@ mod live;
 mod members;
 mod memcached;
 mod overload;
+mod pipelines;
 pub(crate) mod poison;
 mod post;
 mod redis;
@@ -143,6 +145,7 @@ impl Workloads {
             others.push(spawn_local(canaries::run(client.clone(), site.clone())));
             others.push(spawn_local(shadows::run(client.clone(), site.clone())));
             others.push(spawn_local(backfills::run(client.clone(), site.clone())));
+            others.push(spawn_local(pipelines::run(client.clone(), site.clone())));
             others.push(post::start(client, site).await?);
             others.push(spawn_local(overload::run(
                 client.clone(),

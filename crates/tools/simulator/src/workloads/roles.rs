@@ -79,6 +79,7 @@ pub(crate) async fn enforce(client: &Client) -> Result<String> {
         set_role(client, "writer", "allow read,write").await?;
         set_library(client, bank::LIBRARY_NAME, &["writer"]).await?;
         set_library(client, super::backfills::LIBRARY_NAME, &["writer"]).await?;
+        set_library(client, super::pipelines::LIBRARY_NAME, &["writer"]).await?;
         set_account(client, "operator", &["writer"]).await?;
 
         set_role(client, "postman", post::RULE).await?;
