@@ -6,6 +6,7 @@
 //! under Valgrind would be so slow that their batches formed differently in each run.
 
 mod callgrind;
+mod pipeline;
 mod requests;
 
 use std::fmt;
@@ -32,8 +33,8 @@ const AFTERMATH_TIME: Duration = Duration::from_millis(100);
 /// Every second client begins this much later. Real clients fall into two such groups, since a
 /// leader has two proposals in flight. Here, computing takes no time, so nothing would part them.
 const SECOND_GROUP_DELAY: Duration = Duration::from_millis(3);
-/// How many requests each client sends before the counting begins.
-const WARM_UP_REQUESTS_EACH: usize = 4;
+/// How often each client sends before the counting begins.
+const WARM_UP_ROUNDS: usize = 4;
 
 /// What is counted. Its name is that of the request, as in `put`, perhaps with a route, as in
 /// `put:8-shards` and `put:forwarded`.
@@ -120,7 +121,7 @@ pub(crate) fn run(load: Load, seed: u64, observer: &Observer) -> Result<Counts> 
     cluster.run_for(SETTLE_TIME)?;
 
     let senders = prepare_senders(cluster, load)?;
-    let senders = send(cluster, senders, WARM_UP_REQUESTS_EACH)?;
+    let senders = send(cluster, senders, WARM_UP_ROUNDS)?;
 
     let terms = cluster.terms();
     let log_before = LogSize::of(cluster);
@@ -129,15 +130,15 @@ pub(crate) fn run(load: Load, seed: u64, observer: &Observer) -> Result<Counts> 
         "the log's metrics have other names"
     );
 
-    let requests_each = load.request.requests_each();
-    let senders = callgrind::count(|| send(cluster, senders, requests_each))?;
+    let rounds = load.request.rounds();
+    let senders = callgrind::count(|| send(cluster, senders, rounds))?;
     ensure!(
         cluster.terms() == terms,
         "an election or a split has disturbed the load"
     );
 
     Ok(Counts {
-        requests: senders.len() * requests_each,
+        requests: senders.len() * rounds * load.request.requests_in_flight(),
         log: LogSize::of(cluster).since(log_before),
     })
 }
@@ -177,13 +178,13 @@ async fn connect_senders(
     Ok(senders)
 }
 
-/// Lets all clients send requests, each one after the other, until the cluster has finished them.
-fn send(cluster: &mut Cluster, senders: Vec<Sender>, requests_each: usize) -> Result<Vec<Sender>> {
+/// Lets all clients send requests, round after round, until the cluster has finished them.
+fn send(cluster: &mut Cluster, senders: Vec<Sender>, rounds: usize) -> Result<Vec<Sender>> {
     let repeat = |(number, mut sender): (usize, Sender)| async move {
         if number % 2 == 1 {
             tokio::time::sleep(SECOND_GROUP_DELAY).await;
         }
-        for _ in 0..requests_each {
+        for _ in 0..rounds {
             sender.send().await?;
         }
         anyhow::Ok(sender)

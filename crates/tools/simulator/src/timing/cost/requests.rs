@@ -17,6 +17,7 @@ use cirrus_tests::sql::{database, execute_request, statement};
 use futures::future::try_join_all;
 use serde_json::json;
 
+use super::pipeline::CallPipeline;
 use crate::randomness::Dice;
 
 const VALUE: &[u8] = &[7; 256];
@@ -105,7 +106,9 @@ pub(super) enum Request {
     Scan,
     /// Calls a procedure that reads and changes two keys of one user.
     Call,
-    /// The same in a library with 200 more functions.
+    /// The same call, with others on a pipeline.
+    PipelinedCall,
+    /// The same call in a library with 200 more functions.
     LargeLibraryCall,
     /// Calls a procedure that reads a key.
     Lookup,
@@ -130,17 +133,25 @@ pub(super) enum Request {
 }
 
 impl Request {
-    /// Returns the number of clients, each of which has one request in flight.
+    /// Returns the number of clients.
     pub(super) fn clients(self) -> usize {
         match self {
             Request::Update | Request::OrmUpdate => 16,
-            _ => 64,
+            _ => 64 / self.requests_in_flight(),
         }
     }
 
-    /// Returns how many requests of each client are counted. Costly ones are sent less often, since
-    /// counting them takes longer.
-    pub(super) fn requests_each(self) -> usize {
+    /// Returns how many requests a client sends together.
+    pub(super) fn requests_in_flight(self) -> usize {
+        match self {
+            Request::PipelinedCall => 32,
+            _ => 1,
+        }
+    }
+
+    /// Returns how often each client sends while the cost is counted. Costly requests are sent less
+    /// often, since counting them takes longer.
+    pub(super) fn rounds(self) -> usize {
         match self {
             Request::Scan | Request::JsonCall | Request::QueryCall => 2,
             Request::LargeLibraryCall | Request::Transfer | Request::Insert | Request::Zadd => 8,
@@ -157,7 +168,9 @@ impl Request {
     pub(super) async fn prepare(self, client: &Client, connector: &Connector) -> Result<()> {
         match self {
             Request::Put | Request::Get | Request::Scan => store_keys(client).await,
-            Request::Call | Request::Transfer => upload(client, LIBRARY.to_owned()).await,
+            Request::Call | Request::PipelinedCall | Request::Transfer => {
+                upload(client, LIBRARY.to_owned()).await
+            }
             Request::LargeLibraryCall => upload(client, large_library()?).await,
             Request::Lookup | Request::ReadOnlyLookup => {
                 store_keys(client).await?;
@@ -184,6 +197,8 @@ pub(super) struct Sender {
     client: Client,
     /// The connection for Redis's commands, if the load has them.
     redis: Option<RedisClient>,
+    /// The stream for calls, if the load has one.
+    pipeline: Option<CallPipeline>,
     /// The user whose database this client inserts into.
     user: String,
     dice: Dice,
@@ -206,16 +221,21 @@ impl Sender {
             Request::Set | Request::Zadd => Some(connect_redis(client, connector).await?),
             _ => None,
         };
+        let pipeline = match request {
+            Request::PipelinedCall => Some(CallPipeline::open(client, &user).await?),
+            _ => None,
+        };
         Ok(Sender {
             request,
             client: client.clone(),
             redis,
+            pipeline,
             dice: Dice::new(0, &user),
             user,
         })
     }
 
-    /// Sends one request, and checks its answer.
+    /// Sends the requests of one round, and checks their answers.
     pub(super) async fn send(&mut self) -> Result<()> {
         match self.request {
             Request::Put => {
@@ -224,7 +244,17 @@ impl Sender {
             }
             Request::Get => self.get().await,
             Request::Scan => self.scan().await,
-            Request::Call | Request::LargeLibraryCall => self.increment().await,
+            Request::Call | Request::LargeLibraryCall => {
+                let call = self.draw_increment();
+                self.client.raw().send(call).await?;
+                Ok(())
+            }
+            Request::PipelinedCall => {
+                let count = self.request.requests_in_flight();
+                let calls = (0..count).map(|_| self.draw_increment()).collect();
+                let pipeline = self.pipeline.as_mut().context("no pipeline")?;
+                pipeline.exchange(calls).await
+            }
             Request::Lookup => self.look_up("cost.lookup").await,
             Request::ReadOnlyLookup => self.look_up("cost.read_only_lookup").await,
             Request::Transfer => self.transfer().await,
@@ -278,15 +308,13 @@ impl Sender {
         Ok(())
     }
 
-    async fn increment(&mut self) -> Result<()> {
-        let request = CallRequest {
+    fn draw_increment(&mut self) -> CallRequest {
+        CallRequest {
             procedure: "cost.incr".to_owned(),
             key: user_key(self.draw(USERS)),
             args: vec![Bytes::from_static(b"1")],
             ..Default::default()
-        };
-        self.client.raw().send(request).await?;
-        Ok(())
+        }
     }
 
     async fn look_up(&mut self, procedure: &str) -> Result<()> {
