@@ -565,13 +565,16 @@ fn a_lookup_reads_only_a_part_of_a_filter_that_is_larger_than_the_cache() {
     const KEY_COUNT: u64 = 400_000;
     // So many new files begin a compaction. Until then, their filters are pinned in the cache.
     const FLUSH_COUNT: u64 = 4;
+    // The flushed files take 3.5 MB, and the compacted one less than 1 MB.
+    const COMPACTED_BYTES_MAX: u64 = 2 << 20;
 
     let config = StorageConfig {
         block_cache_bytes: 256 << 10,
         ..StorageConfig::default()
     };
     let directory = scratch();
-    let state = ShardState::open(directory.path(), &SharedResources::new(config).unwrap()).unwrap();
+    let resources = SharedResources::new(config).unwrap();
+    let state = ShardState::open(directory.path(), &resources).unwrap();
 
     // With ten bits for each key, the compacted file's filter takes 500 kB.
     let key_of = |number: u64| format!("{number:06}");
@@ -582,15 +585,18 @@ fn a_lookup_reads_only_a_part_of_a_filter_that_is_larger_than_the_cache() {
         state.flush().unwrap();
     }
 
+    // If a read overlaps the compaction's end, RocksDB keeps the old files open until its next
+    // flush or compaction. So the state is opened again.
+    eventually(|| state.statistics().disk_bytes < COMPACTED_BYTES_MAX);
+    drop(state);
+    let state = ShardState::open(directory.path(), &resources).unwrap();
+
     let first_key = key_of(0);
-    let last_key = key_of(KEY_COUNT - 1);
-    eventually(|| {
-        for key in [&first_key, &last_key] {
-            assert!(state.get(Table::Data, key.as_bytes()).unwrap().is_some());
-        }
-        let first = state.get_in_memory(Table::Data, first_key.as_bytes());
-        first.unwrap() != InMemory::Unknown
-    });
+    for key in [&first_key, &key_of(KEY_COUNT - 1)] {
+        assert!(state.get(Table::Data, key.as_bytes()).unwrap().is_some());
+    }
+    let first = state.get_in_memory(Table::Data, first_key.as_bytes());
+    assert_ne!(first.unwrap(), InMemory::Unknown);
 }
 
 #[test]
