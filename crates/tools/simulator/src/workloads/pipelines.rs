@@ -14,6 +14,7 @@ use cirrus_tests::wait::within;
 
 use super::Site;
 use crate::network::address;
+use crate::open_loop::Fate;
 use crate::progress::PATIENCE;
 use crate::time::true_ms;
 
@@ -34,16 +35,9 @@ const STREAM_TIME_MAX: Duration = Duration::from_secs(8);
 /// How often a call with a request id is sent at most.
 const ATTEMPTS_MAX: usize = 3;
 
-/// What the client knows about a call.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Fate {
-    NoEffect,
-    Unknown,
-    Done,
-}
-
 struct Call {
     request: CallRequest,
+    /// Of all attempts together. A call that has not been sent counts as refused.
     fate: Fate,
 }
 
@@ -69,14 +63,14 @@ impl Call {
         };
         Call {
             request,
-            fate: Fate::NoEffect,
+            fate: Fate::Refused,
         }
     }
 
     /// Whether the call has not succeeded, and is safe to send.
     fn is_due(&self) -> bool {
         match self.fate {
-            Fate::NoEffect => true,
+            Fate::Refused => true,
             Fate::Unknown => self.request.request_id.is_some(),
             Fate::Done => false,
         }
@@ -116,7 +110,7 @@ impl Call {
         }
 
         let is_true = match self.fate {
-            Fate::NoEffect => counts == ["", ""],
+            Fate::Refused => counts == ["", ""],
             Fate::Done => counts == ["1", "1"],
             // It may take effect between the two reads.
             Fate::Unknown => counts == ["", ""] || counts == ["", "1"] || counts == ["1", "1"],
