@@ -500,6 +500,7 @@ async fn a_pipeline_keeps_its_order_in_every_shard_of_a_batch() -> TestResult {
             .send(PipelineRequest {
                 id,
                 request: Some(request),
+                unordered: None,
             })
             .await?;
     }

@@ -283,6 +283,7 @@ async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> 
             .send(PipelineRequest {
                 id,
                 request: Some(Request::Increment(increment)),
+                unordered: None,
             })
             .await?;
         if id >= 64 {

@@ -52,6 +52,7 @@ async fn with_their_protocols_and_without_their_data() -> TestResult {
     let request = PipelineRequest {
         id: 1,
         request: Some(Request::Get(get)),
+        unordered: None,
     };
     let answers = node
         .key_value

@@ -27,6 +27,7 @@ async fn exchange(node: &NodeClient, requests: Vec<Request>) -> Result<BTreeMap<
             let request = PipelineRequest {
                 id: id as u64,
                 request: Some(request),
+                unordered: None,
             };
             sender
                 .send(request)
@@ -42,7 +43,7 @@ async fn exchange(node: &NodeClient, requests: Vec<Request>) -> Result<BTreeMap<
         .await?
         .into_inner();
     let mut responses = BTreeMap::new();
-    while let Some(PipelineResponse { id, response }) = stream.message().await? {
+    while let Some(PipelineResponse { id, response, .. }) = stream.message().await? {
         assert!(
             responses.insert(id, response.unwrap()).is_none(),
             "request {id} was answered twice"

@@ -384,6 +384,7 @@ fn get_large(id: u64) -> PipelineRequest {
     PipelineRequest {
         id,
         request: Some(pipeline_request::Request::Get(get)),
+        unordered: None,
     }
 }
 

@@ -93,6 +93,9 @@ pub const FORWARDED_METADATA: &str = "cirrus-forwarded";
 /// leader, so that the client can ask the leader directly.
 pub const LEADER_METADATA: &str = "cirrus-leader";
 
+/// Metadata key of a pipeline's answer, which says that the node serves unordered requests.
+pub const UNORDERED_METADATA: &str = "cirrus-unordered";
+
 /// Metadata key of a request. Its value is the id of the cluster for which the request is meant.
 /// Nodes of any other cluster refuse the request.
 pub const CLUSTER_METADATA: &str = "cirrus-cluster";

@@ -371,7 +371,14 @@ mod tests {
         };
         assert_eq!(checked(&batch).unwrap_err().metadata["field"], "parameters");
         let request = Some(pipeline_request::Request::Batch(batch));
-        assert!(checked(&PipelineRequest { id: 1, request }).is_err());
+        assert!(
+            checked(&PipelineRequest {
+                id: 1,
+                request,
+                unordered: None
+            })
+            .is_err()
+        );
 
         let list = LuaList {
             values: vec![LuaValue::default(); 2_000_000],

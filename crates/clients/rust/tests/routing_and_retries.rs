@@ -830,6 +830,7 @@ async fn a_pipeline_carries_more_than_its_windows_in_both_directions() {
             let request = v1::PipelineRequest {
                 id,
                 request: Some(v1::pipeline_request::Request::Put(put)),
+                unordered: None,
             };
             sender.send(request).await.unwrap();
         }
@@ -851,6 +852,7 @@ async fn giving_up_a_pipelines_answers_ends_its_sender() {
     let request = v1::PipelineRequest {
         id: 1,
         request: None,
+        unordered: None,
     };
     let deadline = Instant::now() + Duration::from_secs(5);
     while sender.send(request.clone()).await.is_ok() {

@@ -14,11 +14,12 @@ use cirrus_gateway::{
 };
 use cirrus_proto::codec::framing::OneMessage;
 use cirrus_proto::codec::{RequestDecoder, Shaped};
-use cirrus_proto::{Failure, ListedRpc, RPCS, Reason, Rpc as _, v1};
+use cirrus_proto::{Failure, ListedRpc, RPCS, Reason, Rpc as _, UNORDERED_METADATA, v1};
 use futures::TryStreamExt as _;
 use futures::future::{BoxFuture, Either};
 use futures::stream::BoxStream;
 use hashbrown::HashMap;
+use http::HeaderValue;
 use http_body_util::BodyExt as _;
 use prost::Message;
 use tokio::time::Instant;
@@ -290,7 +291,11 @@ fn pipeline(call: Call) -> Pending {
         )?;
 
         let responses = call.gateway.open_pipeline(call.head, requests).await?;
-        answer::stream(responses)
+        let mut answer = answer::stream(responses)?;
+        answer
+            .headers_mut()
+            .insert(UNORDERED_METADATA, HeaderValue::from_static("1"));
+        Ok(answer)
     })
 }
 

@@ -37,10 +37,12 @@ async fn gzip_works_for_single_messages_and_streams() {
             PipelineRequest {
                 id: 1,
                 request: Some(Pipelined::Put(put("k", value.clone()))),
+                unordered: None,
             },
             PipelineRequest {
                 id: 2,
                 request: Some(Pipelined::Get(get("k"))),
+                unordered: None,
             },
         ];
         let pipeline = client.pipeline(futures::stream::iter(requests)).await;

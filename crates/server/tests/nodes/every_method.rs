@@ -131,6 +131,7 @@ fn request(method: &str, user: &str) -> Option<Request> {
         v1::PipelineRequest {
             id: 1,
             request: Some(request),
+            unordered: None,
         }
         .encode_to_vec()
     };

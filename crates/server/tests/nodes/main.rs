@@ -360,6 +360,7 @@ async fn a_pipeline_keeps_each_shards_order() {
         .map(|(id, request)| PipelineRequest {
             id: id as u64,
             request: Some(request),
+            unordered: None,
         })
         .collect();
     let answers = node
@@ -428,6 +429,7 @@ async fn an_open_pipeline_and_a_health_watch_do_not_hold_up_a_stop() {
         .send(PipelineRequest {
             id: 1,
             request: Some(Pipelined::Put(put("k", "v"))),
+            unordered: None,
         })
         .await
         .unwrap();
@@ -477,6 +479,7 @@ async fn a_pipeline_to_any_node_keeps_the_order_at_the_leaders() {
             PipelineRequest {
                 id,
                 request: Some(request),
+                unordered: None,
             }
         };
         let requests = futures::stream::iter((0..1600).map(increment));

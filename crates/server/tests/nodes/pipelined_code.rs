@@ -59,6 +59,7 @@ async fn send(channel: &Channel, requests: Vec<Pipelined>) -> Streaming<Pipeline
     let numbered = (0..).zip(requests).map(|(id, request)| PipelineRequest {
         id,
         request: Some(request),
+        unordered: None,
     });
     let mut client = KeyValueClient::new(channel.clone());
     let opened = client.pipeline(futures::stream::iter(numbered)).await;
@@ -111,6 +112,48 @@ async fn calls_through_any_node_take_effect_once() {
         counts.sort();
         assert_eq!(counts, Vec::from_iter(1..=nodes.len() * CALLS_EACH));
     }
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unordered_request_that_was_forwarded_names_the_leader() {
+    let nodes = start_three_nodes().await;
+
+    let mut leader_addresses = Vec::new();
+    for (node, expected) in nodes.iter().zip(1..) {
+        let request = PipelineRequest {
+            id: 1,
+            request: Some(Pipelined::Increment(v1::IncrementRequest {
+                key: "count".into(),
+                delta: 1,
+                ..Default::default()
+            })),
+            unordered: Some(v1::Unordered { timeout_ms: 30_000 }),
+        };
+        let mut client = KeyValueClient::new(node.channel.clone());
+        let opened = client
+            .pipeline(futures::stream::iter([request]))
+            .await
+            .unwrap();
+        assert!(
+            opened
+                .metadata()
+                .contains_key(cirrus_proto::UNORDERED_METADATA)
+        );
+
+        let answer = opened.into_inner().message().await.unwrap().unwrap();
+        let Some(Answered::Increment(incremented)) = answer.response else {
+            panic!("{answer:?} is no response to an increment")
+        };
+        assert_eq!(incremented.value, expected);
+        leader_addresses.push(answer.leader_address);
+    }
+
+    // Leaders may move between the requests, so the exact number is not known.
+    leader_addresses.retain(|address| !address.is_empty());
+    assert!(!leader_addresses.is_empty());
     for node in nodes {
         node.stop().await;
     }

@@ -58,6 +58,7 @@ async fn an_end_users_request_has_a_small_limit_in_every_protocol() {
     let requests = futures::stream::iter([v1::PipelineRequest {
         id: 1,
         request: Some(pipeline_request::Request::Batch(batch)),
+        unordered: None,
     }]);
     let mut keys = KeyValueClient::new(node.channel.clone());
     let mut answers = keys.pipeline(with_token(&eve, requests)).await.unwrap();

@@ -404,6 +404,7 @@ async fn parsing_a_large_request_is_charged_to_its_sender_in_every_protocol() {
     let in_pipeline = v1::PipelineRequest {
         id: 1,
         request: Some(v1::pipeline_request::Request::Put(put)),
+        unordered: None,
     };
     let over_grpc = [
         (

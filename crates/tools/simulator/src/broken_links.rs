@@ -275,6 +275,7 @@ async fn write(
     let request = PipelineRequest {
         id: 1,
         request: Some(Request::Put(put)),
+        unordered: None,
     };
     let answer = client
         .pipeline(futures::stream::iter([request]))

@@ -7,11 +7,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_proto::v1;
 use cirrus_proto::v1::cluster_server::{Cluster, ClusterServer};
 use cirrus_proto::v1::key_value_server::{KeyValue, KeyValueServer};
 use cirrus_proto::v1::*;
-use cirrus_proto::{Failure, LEADER_METADATA};
+use cirrus_proto::{Failure, LEADER_METADATA, v1};
 use futures::{Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -319,6 +318,7 @@ impl KeyValue for Service {
             Ok(PipelineResponse {
                 id: request.id,
                 response: Some(pipeline_response::Response::Get(answer)),
+                leader_address: String::new(),
             })
         });
         Ok(Response::new(answers.boxed()))

@@ -276,8 +276,21 @@ impl Gateway {
         head: RequestHead,
         request: R,
     ) -> Result<R::Response, Failure> {
-        match self.serve_by_name(head, R::NAME, Box::new(request)).await? {
-            AnyAnswer::One(response) => Ok(unbox(response)),
+        Ok(self.call_routed(head, request).await?.value)
+    }
+
+    /// Like [`Self::call`], and also returns where the request was forwarded.
+    pub(crate) async fn call_routed<R: Rpc>(
+        &self,
+        head: RequestHead,
+        request: R,
+    ) -> Result<Routed<R::Response>, Failure> {
+        let routed = self.serve_by_name(head, R::NAME, Box::new(request)).await?;
+        match routed.value {
+            AnyAnswer::One(response) => Ok(Routed {
+                value: unbox(response),
+                leader_address: routed.leader_address,
+            }),
             AnyAnswer::Stream(_) => Err(Failure::bug("the method answers with a stream")),
         }
     }
@@ -291,7 +304,11 @@ impl Gateway {
         head: RequestHead,
         request: R,
     ) -> Result<Messages<R::Response>, Failure> {
-        match self.serve_by_name(head, R::NAME, Box::new(request)).await? {
+        match self
+            .serve_by_name(head, R::NAME, Box::new(request))
+            .await?
+            .value
+        {
             AnyAnswer::Stream(responses) => Ok(Box::pin(responses.map_ok(|boxed| unbox(boxed)))),
             AnyAnswer::One(_) => Err(Failure::bug("the method answers with one response")),
         }
@@ -302,10 +319,10 @@ impl Gateway {
         head: RequestHead,
         name: &'static str,
         request: AnyRequest,
-    ) -> BoxFuture<'_, Result<AnyAnswer, Failure>> {
+    ) -> BoxFuture<'_, Result<Routed<AnyAnswer>, Failure>> {
         Box::pin(async move {
             let operation = self.endpoint(name)?.operation(request);
-            Ok(self.serve(head, operation).await?.value)
+            self.serve(head, operation).await
         })
     }
 }

@@ -3,7 +3,7 @@
 //! [`lane`] decides when a request may be sent without overtaking another one to the same shard,
 //! [`stream`] runs requests and collects their answers, and [`relay`] sends them to the shard's
 //! leader if that is another node. [`barriers`] keeps a request with keys of several shards in
-//! order in all of them. Calls and SQL are [`unordered`], and bypass the lanes.
+//! order in all of them. Requests that are [`unordered`] bypass the lanes.
 
 mod answered;
 mod barriers;

@@ -136,16 +136,17 @@ impl<T> Relay<T> {
                 },
             };
 
-            let PipelineResponse { id, response } = match ready!(answers.poll_next_unpin(context)) {
-                Some(Ok(answer)) => answer,
-                Some(Err(cause)) => break cause,
-                None => {
-                    break BrokenStream {
-                        failure: None,
-                        message: "the leader ended the stream".to_owned(),
-                    };
-                }
-            };
+            let PipelineResponse { id, response, .. } =
+                match ready!(answers.poll_next_unpin(context)) {
+                    Some(Ok(answer)) => answer,
+                    Some(Err(cause)) => break cause,
+                    None => {
+                        break BrokenStream {
+                            failure: None,
+                            message: "the leader ended the stream".to_owned(),
+                        };
+                    }
+                };
             let Some(response) = response else {
                 break BrokenStream {
                     failure: None,

@@ -234,11 +234,11 @@ where
 
     /// Sends a request that has just been read on its way, or refuses it.
     fn accept(&mut self, decoded: Decoded<PipelineRequest>, now: Instant) {
-        let PipelineRequest { id, request } = decoded.message;
-        match Arrival::of(self.shards.caller(), request) {
+        let id = decoded.message.id;
+        match Arrival::of(self.shards.caller(), decoded.message) {
             Ok(Arrival::Keys(operation)) => self.accept_keys(id, operation, decoded.permit, now),
             Ok(Arrival::Unordered(request)) => {
-                let request_bytes = request.encoded_len();
+                let request_bytes = request.request.encoded_len();
                 let serving = self.shards.serve(request, decoded.permit);
                 self.unordered.start(id, request_bytes, serving);
             }
@@ -292,7 +292,11 @@ where
     /// Answers a request that has never been in flight.
     fn refuse(&mut self, id: u64, failure: Failure) {
         let response = Some(response_of_failure(failure));
-        self.ready.push_back(PipelineResponse { id, response });
+        self.ready.push_back(PipelineResponse {
+            id,
+            response,
+            leader_address: String::new(),
+        });
     }
 
     fn lane(&mut self, shard_id: u32) -> &mut Lane<Pending> {
@@ -477,6 +481,7 @@ where
         self.ready.push_back(PipelineResponse {
             id: pending.id,
             response: Some(response),
+            leader_address: String::new(),
         });
     }
 }

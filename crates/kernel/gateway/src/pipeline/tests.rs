@@ -145,8 +145,8 @@ impl Routing for Routes {
     }
 
     fn serve(&self, request: UnorderedRequest, _: RequestPermit) -> BoxFuture<'static, Served> {
-        let UnorderedRequest::Call(call) = request else {
-            unreachable!("these tests send no SQL")
+        let Request::Call(call) = request.request else {
+            unreachable!("these tests' only unordered requests are calls")
         };
         let world = Arc::clone(&self.0);
         Box::pin(async move {
@@ -158,6 +158,7 @@ impl Routing for Routes {
             world.ended_calls.fetch_add(1, Ordering::Relaxed);
             Served {
                 response: Response::Call(Box::default()),
+                leader_address: String::new(),
                 _unread: None,
             }
         })
@@ -197,6 +198,7 @@ impl Routing for Routes {
             Ok(PipelineResponse {
                 id: request.id,
                 response: Some(response),
+                leader_address: String::new(),
             })
         });
         Box::pin(async { Ok(answers.boxed()) })
@@ -301,6 +303,7 @@ impl Client {
         let message = PipelineRequest {
             id: self.next_id,
             request: Some(request),
+            unordered: None,
         };
         let permit = RequestPermit::default();
         let decoded = Decoded { message, permit };

@@ -1,14 +1,15 @@
 //! Converts between a pipeline's messages and shards' commands.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cirrus_kv::slots_of_command;
 use cirrus_proto::internal::v1::{Caller, Command, command, reply};
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{
-    GetRequest, ReadConsistency, SlotRange, TransactOperation, TransactRequest, TransactResponse,
-    transact_operation, transact_result,
+    GetRequest, PipelineRequest, ReadConsistency, SlotRange, TransactOperation, TransactRequest,
+    TransactResponse, Unordered, transact_operation, transact_result,
 };
 use cirrus_proto::{Failure, routing};
 
@@ -31,12 +32,17 @@ pub(super) enum Operation {
 }
 
 impl Arrival {
-    pub(super) fn of(caller: &Caller, request: Option<Request>) -> Result<Arrival, Failure> {
-        let Some(request) = request else {
+    pub(super) fn of(caller: &Caller, message: PipelineRequest) -> Result<Arrival, Failure> {
+        let Some(request) = message.request else {
             let problem = "must be set to one of get, put, delete, increment, batch, transact, \
                            call, sql_execute and sql_query";
             return Err(Failure::invalid_field("request", problem));
         };
+
+        if let Some(Unordered { timeout_ms }) = message.unordered {
+            let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
+            return Ok(Arrival::Unordered(UnorderedRequest { request, timeout }));
+        }
 
         let command = |kind| Arrival::Keys(Operation::Command(Arc::new(Command::of(caller, kind))));
         Ok(match request {
@@ -46,9 +52,10 @@ impl Arrival {
             Request::Increment(increment) => command(command::Kind::Increment(increment)),
             Request::Batch(batch) => command(command::Kind::Batch(batch)),
             Request::Transact(transact) => command(command::Kind::Transact(transact)),
-            Request::Call(call) => Arrival::Unordered(UnorderedRequest::Call(call)),
-            Request::SqlExecute(sql) => Arrival::Unordered(UnorderedRequest::SqlExecute(sql)),
-            Request::SqlQuery(sql) => Arrival::Unordered(UnorderedRequest::SqlQuery(sql)),
+            Request::Call(_) | Request::SqlExecute(_) | Request::SqlQuery(_) => {
+                let timeout = None;
+                Arrival::Unordered(UnorderedRequest { request, timeout })
+            }
         })
     }
 }
@@ -186,8 +193,6 @@ pub(super) fn response_of_failure(failure: Failure) -> Response {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::time::Duration;
-
     use cirrus_proto::v1::{GetResponse, TransactResult};
     use cirrus_proto::{Reason, v1};
 
@@ -218,7 +223,11 @@ mod tests {
             Request::Transact(v1::TransactRequest::default()),
         ];
         for (kind, request) in requests.into_iter().enumerate() {
-            let arrival = Arrival::of(&Caller::default(), Some(request.clone()));
+            let message = PipelineRequest {
+                request: Some(request.clone()),
+                ..PipelineRequest::default()
+            };
+            let arrival = Arrival::of(&Caller::default(), message);
             let Ok(Arrival::Keys(operation)) = arrival else {
                 panic!("{request:?} is a request for keys")
             };
@@ -226,7 +235,10 @@ mod tests {
             assert_eq!(operation.into_request(), Some(request));
         }
         assert_eq!(
-            Arrival::of(&Caller::default(), None).err().unwrap().reason,
+            Arrival::of(&Caller::default(), PipelineRequest::default())
+                .err()
+                .unwrap()
+                .reason,
             Reason::InvalidField
         );
     }

@@ -1,5 +1,5 @@
-//! A pipeline's calls and SQL requests. They may be slow, so they keep no order, and the pipeline
-//! goes on without waiting for them.
+//! A pipeline's requests that keep no order: those that ask for it, and all calls and SQL, which may
+//! be slow. The pipeline goes on without waiting for them.
 //!
 //! The gateway serves each like a request that has arrived by itself, with the same rights, limits,
 //! forwarding and errors. Each runs in a task, since a stream is not polled while its client does
@@ -7,43 +7,50 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use cirrus_proto::Failure;
+use cirrus_proto::v1::PipelineResponse;
+use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
-use cirrus_proto::v1::{CallRequest, PipelineResponse, SqlExecuteRequest, SqlQueryRequest};
+use cirrus_proto::{Failure, Rpc};
+use cirrus_routing::Routed;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use prost::Message as _;
 use tokio::task::JoinSet;
 
 use super::translate::response_of_failure;
 use crate::context::RequestHead;
 use crate::gateway::Gateway;
-use crate::memory::answers::Unread;
+use crate::memory::answers::{Origin, Unread};
 use crate::memory::requests::RequestPermit;
+use crate::operations::Operation;
 
-/// A request that runs the client's code.
-pub(super) enum UnorderedRequest {
-    Call(CallRequest),
-    SqlExecute(SqlExecuteRequest),
-    SqlQuery(SqlQueryRequest),
-}
-
-impl UnorderedRequest {
-    pub(super) fn encoded_len(&self) -> usize {
-        match self {
-            UnorderedRequest::Call(call) => call.encoded_len(),
-            UnorderedRequest::SqlExecute(sql) => sql.encoded_len(),
-            UnorderedRequest::SqlQuery(sql) => sql.encoded_len(),
-        }
-    }
+/// A request that keeps no order.
+pub(super) struct UnorderedRequest {
+    pub(super) request: Request,
+    /// `None` for the node's default.
+    pub(super) timeout: Option<Duration>,
 }
 
 /// The response to an unordered request.
 pub(super) struct Served {
     pub(super) response: Response,
+    /// Empty unless the request was forwarded.
+    pub(super) leader_address: String,
     /// Counts a large response towards its connection's limit, until the stream takes it.
     pub(super) _unread: Option<Unread>,
+}
+
+impl Served {
+    fn new(outcome: Result<Routed<Response>, Failure>, origin: Option<Origin>) -> Served {
+        let routed =
+            outcome.unwrap_or_else(|failure| Routed::anywhere(response_of_failure(failure)));
+        Served {
+            _unread: origin.and_then(|origin| origin.count_unread(routed.value.encoded_len())),
+            leader_address: routed.leader_address.unwrap_or_default(),
+            response: routed.value,
+        }
+    }
 }
 
 /// Serves one pipeline's unordered requests.
@@ -58,11 +65,7 @@ impl UnorderedServer {
     pub(crate) fn new(gateway: &Arc<Gateway>, head: &RequestHead) -> UnorderedServer {
         UnorderedServer {
             gateway: gateway.clone(),
-            head: RequestHead {
-                // The stream's timeout is for its whole life. Each request gets the default one.
-                timeout: None,
-                ..head.clone()
-            },
+            head: head.clone(),
         }
     }
 
@@ -72,30 +75,55 @@ impl UnorderedServer {
         request: UnorderedRequest,
         memory: RequestPermit,
     ) -> BoxFuture<'static, Served> {
-        let gateway = self.gateway.clone();
-        let origin = self.head.origin.clone();
         let head = RequestHead {
+            // The stream's timeout is for its whole life.
+            timeout: request.timeout,
             memory,
             ..self.head.clone()
         };
 
-        Box::pin(async move {
-            let outcome = match request {
-                UnorderedRequest::Call(call) => {
-                    let routed = gateway.serve(head, call).await;
-                    routed.map(|routed| Response::Call(Box::new(routed.value)))
-                }
-                UnorderedRequest::SqlExecute(sql) => {
-                    gateway.call(head, sql).await.map(Response::SqlExecute)
-                }
-                UnorderedRequest::SqlQuery(sql) => {
-                    gateway.call(head, sql).await.map(Response::SqlQuery)
-                }
-            };
+        match request.request {
+            Request::Get(get) => self.serve_operation(head, get, Response::Get),
+            Request::Put(put) => self.serve_operation(head, put, Response::Put),
+            Request::Delete(delete) => self.serve_operation(head, delete, Response::Delete),
+            Request::Increment(increment) => {
+                self.serve_operation(head, increment, Response::Increment)
+            }
+            Request::Batch(batch) => self.serve_operation(head, batch, Response::Batch),
+            Request::Transact(transact) => self.serve_operation(head, transact, Response::Transact),
+            Request::Call(call) => {
+                self.serve_operation(head, call, |response| Response::Call(Box::new(response)))
+            }
+            Request::SqlExecute(sql) => self.serve_registered(head, sql, Response::SqlExecute),
+            Request::SqlQuery(sql) => self.serve_registered(head, sql, Response::SqlQuery),
+        }
+    }
 
-            let response = outcome.unwrap_or_else(response_of_failure);
-            let _unread = origin.and_then(|origin| origin.count_unread(response.encoded_len()));
-            Served { response, _unread }
+    fn serve_operation<O: Operation + 'static>(
+        &self,
+        head: RequestHead,
+        operation: O,
+        wrap: fn(O::Response) -> Response,
+    ) -> BoxFuture<'static, Served> {
+        let gateway = self.gateway.clone();
+        let origin = head.origin.clone();
+        Box::pin(async move {
+            let outcome = gateway.serve(head, operation).await;
+            Served::new(outcome.map(|routed| routed.map(wrap)), origin)
+        })
+    }
+
+    fn serve_registered<R: Rpc>(
+        &self,
+        head: RequestHead,
+        request: R,
+        wrap: fn(R::Response) -> Response,
+    ) -> BoxFuture<'static, Served> {
+        let gateway = self.gateway.clone();
+        let origin = head.origin.clone();
+        Box::pin(async move {
+            let outcome = gateway.call_routed(head, request).await;
+            Served::new(outcome.map(|routed| routed.map(wrap)), origin)
         })
     }
 }
@@ -157,6 +185,7 @@ impl UnorderedRequests {
         Poll::Ready(Ok(PipelineResponse {
             id: finished.id,
             response: Some(finished.served.response),
+            leader_address: finished.served.leader_address,
         }))
     }
 

@@ -199,6 +199,7 @@ async fn send_pipeline(client: &NodeClient, keys: &[String]) -> Result<()> {
             delta: 1,
             ..IncrementRequest::default()
         })),
+        unordered: None,
     });
     let stream = futures::stream::iter(Vec::from_iter(requests));
     let mut responses = client

@@ -219,6 +219,7 @@ async fn put_in_pipeline(mut client: NodeClient) -> Result<()> {
     let requests = futures::stream::iter([PipelineRequest {
         id: 1,
         request: Some(pipeline_request::Request::Put(put)),
+        unordered: None,
     }]);
     let responses = client.key_value.pipeline(requests).await?;
     responses.into_inner().message().await?;

@@ -179,7 +179,15 @@ async fn attempt(client: &Client, node: &str, calls: Vec<&mut Call>) -> Result<(
     let mut unanswered = BTreeMap::new();
     for (id, call) in (0..).zip(calls) {
         let request = Some(Request::Call(call.request.clone()));
-        if sender.send(PipelineRequest { id, request }).await.is_ok() {
+        if sender
+            .send(PipelineRequest {
+                id,
+                request,
+                unordered: None,
+            })
+            .await
+            .is_ok()
+        {
             unanswered.insert(id, call);
         }
     }

@@ -41,6 +41,7 @@ where
             // The relay sets the id.
             id: 0,
             request: pending.operation.clone().into_request(),
+            unordered: None,
         };
         relay.send(
             pending.number,

@@ -57,6 +57,7 @@ impl Script {
             .send(Ok(PipelineResponse {
                 id,
                 response: Some(Response::Put(PutResponse::default())),
+                leader_address: String::new(),
             }))
             .unwrap();
         self.client.answers.next().await.unwrap().unwrap();
@@ -104,6 +105,7 @@ async fn a_refused_write_runs_in_the_new_shard_unless_a_later_one_got_there_firs
             .send(Ok(PipelineResponse {
                 id: 1,
                 response: Some(response_of_failure(refusal)),
+                leader_address: String::new(),
             }))
             .unwrap();
         let early =

@@ -234,6 +234,7 @@ impl Pipeline {
         drop(sender.send(PipelineRequest {
             id: id as u64,
             request: Some(kind),
+            unordered: None,
         }));
         self.lanes[lane].sender = Some(sender);
     }

@@ -142,7 +142,7 @@ impl KeyValue for FakeNode {
     ) -> Answer<Answers<v1::PipelineResponse>> {
         let node = self.clone();
         let answers = request.into_inner().map(move |request| {
-            let v1::PipelineRequest { id, request } = request?;
+            let v1::PipelineRequest { id, request, .. } = request?;
             if node.world.breaks_next_stream.swap(false, Ordering::SeqCst) {
                 return Err(Failure::new(Reason::ShuttingDown, "stopping").into());
             }
@@ -170,6 +170,7 @@ impl KeyValue for FakeNode {
             Ok(v1::PipelineResponse {
                 id,
                 response: Some(response),
+                leader_address: String::new(),
             })
         });
         Ok(Response::new(Box::pin(answers)))

@@ -45,7 +45,13 @@ impl CallPipeline {
                 sent_at_ms: true_ms(),
             });
             let request = Some(Request::Call(call));
-            self.sender.send(PipelineRequest { id, request }).await?;
+            self.sender
+                .send(PipelineRequest {
+                    id,
+                    request,
+                    unordered: None,
+                })
+                .await?;
         }
 
         for _ in first_sequence..self.next_sequence {
