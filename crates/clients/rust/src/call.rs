@@ -1,7 +1,7 @@
 //! Calls procedures.
 
 use bytes::Bytes;
-use cirrus_proto::v1::{CallRequest, ReadConsistency};
+use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
 
 use crate::entry::owned;
 use crate::{Client, ClientError, Consistency, LuaValue, Params, Result};
@@ -58,6 +58,28 @@ impl CallOptions {
             consistency,
             ..Default::default()
         }
+    }
+}
+
+/// One of the calls of [`Client::call_many`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Call(CallRequest);
+
+impl Call {
+    /// Takes the arguments of [`Client::call`].
+    pub fn new(procedure: &str, key: impl AsRef<[u8]>, args: impl Params<LuaValue>) -> Call {
+        Call::with_options(procedure, key, args, CallOptions::new())
+    }
+
+    /// Takes the arguments of [`Client::call_with`].
+    pub fn with_options(
+        procedure: &str,
+        key: impl AsRef<[u8]>,
+        args: impl Params<LuaValue>,
+        options: CallOptions,
+    ) -> Call {
+        Call(options.into_request(procedure, key, args))
     }
 }
 
@@ -121,11 +143,35 @@ impl Client {
         options: CallOptions,
     ) -> Result<LuaValue> {
         let request = options.into_request(procedure, key, args);
-        match self.raw().send(request).await?.value {
-            Some(value) => Ok(LuaValue::from_message(value)),
-            None => Err(ClientError::malformed_answer(
-                "lacks the procedure's result; this is a bug in Cirrus, please report it",
-            )),
-        }
+        result_of(self.raw().send(request).await?)
+    }
+
+    /// Runs calls concurrently, up to 256 at a time, and returns the outcome of each, in the order
+    /// of `calls`. Each call is atomic by itself, has its own timeout, and may take effect before
+    /// or after any other. A call that fails does not stop the others.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// use cirrus_client::Call;
+    ///
+    /// let calls = ["home", "shop"].map(|page| Call::new("counters.incr", page, [5]));
+    /// for outcome in client.call_many(calls).await {
+    ///     assert_eq!(outcome?.as_i64(), Some(5));
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn call_many(&self, calls: impl IntoIterator<Item = Call>) -> Vec<Result<LuaValue>> {
+        let requests = calls.into_iter().map(|call| call.0).collect();
+        let outcomes = self.raw().send_many(requests).await.into_iter();
+        outcomes.map(|outcome| result_of(outcome?)).collect()
+    }
+}
+
+fn result_of(response: CallResponse) -> Result<LuaValue> {
+    match response.value {
+        Some(value) => Ok(LuaValue::from_message(value)),
+        None => Err(ClientError::malformed_answer(
+            "lacks the procedure's result; this is a bug in Cirrus, please report it",
+        )),
     }
 }

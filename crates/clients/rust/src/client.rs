@@ -74,6 +74,23 @@ impl Client {
         }
     }
 
+    /// Returns a clone of this client that sends each request as a gRPC call of its own. By
+    /// default, concurrent requests share a stream, which is faster. But a node then goes on with a
+    /// request whose future was dropped, and a proxy does not see single requests.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// client.without_pipelining().put("report", "ready").await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn without_pipelining(&self) -> Client {
+        Client {
+            raw: self.raw.without_pipelining(),
+            consistency: self.consistency,
+        }
+    }
+
     /// Returns the maximum time that a request of this client may take.
     pub fn timeout(&self) -> Duration {
         self.raw.timeout()

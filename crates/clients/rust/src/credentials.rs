@@ -53,7 +53,13 @@ impl Credentials {
 /// The header with the token or the password of all requests. Clones share it, so a program can
 /// replace a token before it expires.
 #[derive(Clone, Default)]
-pub struct Authorization(Arc<RwLock<Option<(HeaderName, HeaderValue)>>>);
+pub struct Authorization(Arc<RwLock<Current>>);
+
+#[derive(Default)]
+struct Current {
+    header: Option<(HeaderName, HeaderValue)>,
+    version: u64,
+}
 
 impl std::fmt::Debug for Authorization {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -91,12 +97,20 @@ impl Authorization {
         })?;
         // A sensitive value is never compressed.
         value.set_sensitive(name == AUTHORIZATION);
-        *self.0.write() = Some((name, value));
+
+        let mut current = self.0.write();
+        current.header = Some((name, value));
+        current.version += 1;
         Ok(())
     }
 
     pub(crate) fn header(&self) -> Option<(HeaderName, HeaderValue)> {
-        self.0.read().clone()
+        self.0.read().header.clone()
+    }
+
+    /// Returns a number that grows whenever the header is replaced.
+    pub(crate) fn version(&self) -> u64 {
+        self.0.read().version
     }
 }
 

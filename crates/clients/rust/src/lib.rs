@@ -30,7 +30,8 @@
 //!
 //! Modules: the files next to this one turn Rust's types into messages. `raw` contains the loop
 //! that retries them. In `transport`, `policy` decides whether and where to retry, `router` chooses
-//! nodes, `request_ids` makes writes take effect exactly once, and `connection` talks to a node.
+//! nodes, `request_ids` makes writes take effect exactly once, `connection` talks to a node, and
+//! `pipelining` lets concurrent requests share a stream.
 //! The examples in the doc comments are run against a node by the test
 //! `the_rust_client_serves_programs`.
 //!
@@ -62,7 +63,9 @@ mod users;
 mod watch;
 
 pub use batch::{Batch, BatchResult};
-pub use call::CallOptions;
+pub use bytes::Bytes;
+pub use call::{Call, CallOptions};
+pub use cirrus_proto::{Advice, Failure, Reason, json, v1};
 pub use client::Client;
 pub use config::ClientConfig;
 pub use credentials::{Authorization, Credentials};
@@ -77,6 +80,3 @@ pub use scan::{Page, Scan};
 pub use transaction::{Compare, Operation, OperationResult, Transaction, TransactionOutcome};
 pub use users::DeletedUser;
 pub use watch::{Event, Watch};
-
-pub use bytes::Bytes;
-pub use cirrus_proto::{Advice, Failure, Reason, json, v1};

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod fake_cluster;
+mod pipelining;
 
 use std::time::Duration;
 
@@ -712,8 +713,8 @@ async fn a_scan_goes_on_behind_the_last_pair_read() {
 async fn one_node() -> (FakeNode, Client) {
     let node = FakeNode::start();
     form_cluster(&[&node], 0);
-    let config = ClientConfig::new([&node.address]);
-    (node, Client::connect(config).await.unwrap())
+    let client = Client::connect(config(&[&node])).await.unwrap();
+    (node, client)
 }
 
 fn page_then_loss(page: v1::ScanResponse) -> Step {

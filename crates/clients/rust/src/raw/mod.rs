@@ -20,6 +20,7 @@ use cirrus_platform::retry::RetryBudget;
 pub use cirrus_proto::Rpc;
 use cirrus_proto::v1::{GetResponse, ScanRequest};
 use cirrus_proto::{Reason, ShardMap};
+use futures::{StreamExt as _, stream};
 use http::HeaderValue;
 pub use live::{LiveResult, LiveResults};
 pub use pipeline::{PipelineReceiver, PipelineSender};
@@ -41,12 +42,16 @@ use crate::{Authorization, ClientConfig, ClientError};
 /// for which the previous one failed.
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 
+/// Maximum number of requests that [`RawClient::send_many`] has under way.
+const SENT_AT_ONCE: usize = 256;
+
 /// What [`Client::raw`](crate::Client::raw) returns. Clones are cheap and share connections, the
 /// shard map, the request ids, the concurrency limits and the budget for retries.
 #[derive(Clone)]
 pub struct RawClient {
     shared: Arc<Shared>,
     timeout: Duration,
+    may_pipeline: bool,
 }
 
 struct Shared {
@@ -78,13 +83,21 @@ impl RawClient {
         Ok(RawClient {
             shared: Arc::new(shared),
             timeout,
+            may_pipeline: true,
         })
     }
 
     pub(crate) fn with_timeout(&self, timeout: Duration) -> RawClient {
         RawClient {
-            shared: Arc::clone(&self.shared),
             timeout,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn without_pipelining(&self) -> RawClient {
+        RawClient {
+            may_pipeline: false,
+            ..self.clone()
         }
     }
 
@@ -143,6 +156,7 @@ impl RawClient {
             backoff: Backoff::new(config.backoff_min, config.backoff_max),
             outcome_unknown: false,
             id_renewed: false,
+            has_lost_attempt: false,
             refusal: None,
         }
     }
@@ -169,6 +183,22 @@ impl RawClient {
             permit.finish(&outcome);
         }
         outcome
+    }
+
+    /// Sends each request like [`RawClient::send`], up to 256 at a time and in no certain order.
+    /// Returns their outcomes in the order of `requests`.
+    pub async fn send_many<R: UnaryRequest>(
+        &self,
+        requests: Vec<R>,
+    ) -> Vec<Result<R::Response, ClientError>> {
+        // Unlike `buffered`, this does not let one slow request hold back those after it.
+        let mut outcomes: Vec<_> = stream::iter(requests.into_iter().enumerate())
+            .map(|(index, request)| async move { (index, self.send(request).await) })
+            .buffer_unordered(SENT_AT_ONCE)
+            .collect()
+            .await;
+        outcomes.sort_by_cached_key(|(index, _)| *index);
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
     /// Waits until the request may be sent. Returns `None` if it is never held back.
@@ -302,6 +332,8 @@ impl RawClient {
             total: time_left,
             patience: if may_move { retry.patience } else { time_left },
             header,
+            // A request that has broken a stream must not break one after the other.
+            may_pipeline: self.may_pipeline && !retry.has_lost_attempt,
         }
     }
 
@@ -316,6 +348,7 @@ impl RawClient {
     ) -> Result<Arc<Node>, ClientError> {
         let router = &self.shared.router;
         retry.outcome_unknown |= retry.mutates && cause.outcome_unknown();
+        retry.has_lost_attempt |= matches!(cause, AttemptError::Lost(_));
         match cause.leader() {
             Some(leader) => router.learn_leader(route, leader),
             None if cause.suggests_stale_map() => router.refresh_soon(),
@@ -417,6 +450,8 @@ pub(crate) struct Retry {
     outcome_unknown: bool,
     /// Whether the request already got a new id, because a shard refused the time in its first one.
     id_renewed: bool,
+    /// Whether the connection or the stream of some attempt has broken.
+    has_lost_attempt: bool,
     /// The cluster's latest reason for a refusal, if less than the usual time for an attempt was
     /// left after it.
     refusal: Option<AttemptError>,
@@ -484,6 +519,7 @@ mod tests {
             backoff: Backoff::new(ATTEMPT_MIN, ATTEMPT_MIN),
             outcome_unknown: true,
             id_renewed: false,
+            has_lost_attempt: false,
             refusal: Some(AttemptError::Failed(refusal)),
         };
 

@@ -6,8 +6,9 @@ use cirrus_proto::v1::{
 };
 
 use super::connection::{Connection, Transaction};
+use super::insert::InsertError;
 use super::row::Row;
-use super::statement::{Statement, StatementResult};
+use super::statement::{Statement, StatementResult, cells};
 use super::value::Value;
 use crate::entry::owned;
 use crate::{Client, Live, Params, Result};
@@ -96,6 +97,37 @@ impl Database {
         let answer = self.client.raw().send(request).await?;
         let results = answer.results.into_iter();
         Ok(results.map(StatementResult::from_message).collect())
+    }
+
+    /// Inserts rows into a table, and returns their number. Each row has one value for each of
+    /// `columns`. The names are quoted, so they may contain any character.
+    ///
+    /// The rows are inserted in order, in steps of up to 1,000 rows and 1 MiB. Each step is a
+    /// transaction with its own timeout. The whole insert is not atomic.
+    ///
+    /// ```
+    /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
+    /// let notes = client.database("ada", "notes");
+    /// notes
+    ///     .execute("CREATE TABLE notes (text, stars)", ())
+    ///     .await?;
+    /// let rows = [("Buy paper", 3), ("Write to Charles", 5)];
+    /// assert_eq!(notes.insert_many("notes", &["text", "stars"], rows).await?, 2);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The first step that fails ends the insert, and the earlier steps stay. INVALID_FIELD, before
+    /// any step, if there is no column, or a row has the wrong number of values.
+    pub async fn insert_many(
+        &self,
+        table: &str,
+        columns: &[impl AsRef<str>],
+        rows: impl IntoIterator<Item = impl Params<Value>>,
+    ) -> Result<u64, InsertError> {
+        let rows = rows.into_iter().map(cells).collect();
+        let client = self.client.raw();
+        client.insert_many(&self.name, table, columns, rows).await
     }
 
     /// Begins a transaction that spans requests. The database's other writers wait for it. It fails

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cirrus_proto::v1::{SqlNamedParameter, SqlResult, SqlRow, SqlStatement};
+use cirrus_proto::v1::{SqlCell, SqlNamedParameter, SqlResult, SqlRow, SqlStatement};
 
 use super::row::Row;
 use super::value::Value;
@@ -16,14 +16,9 @@ pub struct Statement(SqlStatement);
 impl Statement {
     /// Creates a statement with values for `?` and `?1`, in order.
     pub fn new(sql: impl Into<String>, params: impl Params<Value>) -> Self {
-        let parameters = params
-            .into_values()
-            .into_iter()
-            .map(Value::into_cell)
-            .collect();
         Statement(SqlStatement {
             sql: sql.into(),
-            parameters,
+            parameters: cells(params),
             named_parameters: Vec::new(),
         })
     }
@@ -41,6 +36,11 @@ impl Statement {
     pub(crate) fn into_message(self) -> SqlStatement {
         self.0
     }
+}
+
+pub(super) fn cells(params: impl Params<Value>) -> Vec<SqlCell> {
+    let values = params.into_values().into_iter();
+    values.map(Value::into_cell).collect()
 }
 
 /// What a statement has done and returned.

@@ -8,11 +8,13 @@
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use bytes::Bytes;
 use cirrus_proto::codec::framing;
 use cirrus_proto::v1::{StatusRequest, StatusResponse};
 use cirrus_proto::{Failure, LEADER_METADATA, Rpc};
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue};
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::client::Grpc;
 use tonic::{Request, Streaming};
@@ -27,7 +29,7 @@ const LEADER: HeaderName = HeaderName::from_static(LEADER_METADATA);
 
 /// Maximum size of an answer. It exceeds tonic's default of 4 MiB, since a call's result alone may
 /// take 4 MiB by default, and more if configured.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(super) const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A node's deadline is at most this much earlier than the client's.
 pub(crate) const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
@@ -45,7 +47,16 @@ pub(crate) struct Answer<R> {
     pub(crate) leader: Option<HeaderValue>,
 }
 
-/// How long an attempt waits for its answer.
+impl Answer<Bytes> {
+    fn decode<R: Message + Default>(self) -> Result<Answer<R>, AttemptError> {
+        Ok(Answer {
+            message: framing::decode(self.message)?,
+            leader: self.leader,
+        })
+    }
+}
+
+/// How long an attempt waits for its answer, and how it may travel.
 pub(crate) struct AttemptLimits {
     /// The time after which it ends in any case.
     pub(crate) total: Duration,
@@ -53,6 +64,8 @@ pub(crate) struct AttemptLimits {
     pub(crate) patience: Duration,
     /// The [`deadline_header`] for `total`.
     pub(crate) header: HeaderValue,
+    /// Whether it may share a stream with other requests.
+    pub(crate) may_pipeline: bool,
 }
 
 impl AttemptLimits {
@@ -62,34 +75,77 @@ impl AttemptLimits {
             total,
             patience: total,
             header: deadline_header(total),
+            may_pipeline: false,
         }
     }
 }
 
-/// Sends a request, and waits for its answer.
+/// Sends a request, on the connection's shared stream or as a plain call, and waits for its answer.
 pub(crate) async fn attempt<R: UnaryRequest>(
     node: &Node,
     request: &R,
     limits: AttemptLimits,
 ) -> Result<Answer<R::Response>, AttemptError> {
-    let began = Instant::now();
-    let patience = limits.patience.min(limits.total);
-    let connection = node.connection(patience).await?;
-
-    let message = framing::encode(request)?;
-    let mut exchange = pin!(connection.unary(R::PATH, limits.header, message, ANSWER_BYTES_MAX));
-    let outcome = match timeout_at(began + patience, exchange.as_mut()).await {
-        Ok(outcome) => outcome,
-        Err(_) if patience == limits.total => return Err(AttemptError::TimedOut(limits.total)),
-        // Boxed, since the future of every request would otherwise be as large as this one.
-        Err(_) => Box::pin(wait_while_ready(node, exchange, began, limits.total)).await?,
+    let wait = Wait {
+        node,
+        began: Instant::now(),
+        total: limits.total,
+        patience: limits.patience.min(limits.total),
+    };
+    let slot = node.next_slot();
+    let candidate = match limits.may_pipeline {
+        true => slot.pipelining.enter(request),
+        false => None,
     };
 
-    let (mut headers, message) = outcome?;
-    Ok(Answer {
-        message: framing::decode(message)?,
-        leader: headers.remove(LEADER),
-    })
+    if let Some(candidate) = &candidate
+        && let Some(pending) = candidate.try_send(node_timeout(limits.total))
+    {
+        match wait.for_answer(pin!(pending.receive())).await? {
+            // The node has checked the credentials when the stream was opened. If the account has
+            // changed since then, only a plain call finds out whether they still hold.
+            Err(cause) if cause.is_unauthenticated() => {}
+            outcome => return outcome?.decode(),
+        }
+    }
+
+    let connection = node.connection_in(slot, wait.patience).await?;
+    if let Some(candidate) = &candidate {
+        candidate.open_stream_if_needed(&connection);
+    }
+
+    let message = framing::encode(request)?;
+    let exchange = pin!(connection.unary(R::PATH, limits.header, message, ANSWER_BYTES_MAX));
+    let (mut headers, message) = wait.for_answer(exchange).await??;
+    let leader = headers.remove(LEADER);
+    Answer { message, leader }.decode()
+}
+
+/// An attempt's time limits, which count from `began`.
+struct Wait<'a> {
+    node: &'a Node,
+    began: Instant,
+    total: Duration,
+    patience: Duration,
+}
+
+impl Wait<'_> {
+    async fn for_answer<F: Future>(
+        &self,
+        mut exchange: Pin<&mut F>,
+    ) -> Result<F::Output, AttemptError> {
+        match timeout_at(self.began + self.patience, exchange.as_mut()).await {
+            Ok(outcome) => Ok(outcome),
+            Err(_) if self.patience == self.total => Err(AttemptError::TimedOut(self.total)),
+            // Boxed, since the future of every request would otherwise be as large as this one.
+            Err(_) => {
+                Box::pin(wait_while_ready(
+                    self.node, exchange, self.began, self.total,
+                ))
+                .await
+            }
+        }
+    }
 }
 
 /// Keeps waiting for an answer while the node is ready, until `total` has passed since `began`.
@@ -134,11 +190,15 @@ pub(crate) async fn ask_if_ready(node: &Node, limit: Duration) -> bool {
     }
 }
 
-/// Returns the `grpc-timeout` for an attempt. It is a little shorter than the limit, so that the
-/// node's own error arrives before the client stops waiting.
+/// Returns the time that the node gets for an attempt. It is a little shorter than the limit, so
+/// that the node's own error arrives before the client stops waiting.
+fn node_timeout(limit: Duration) -> Duration {
+    limit - (limit / 10).min(DEADLINE_MARGIN_MAX)
+}
+
+/// Returns the `grpc-timeout` for an attempt.
 pub(crate) fn deadline_header(limit: Duration) -> HeaderValue {
-    let margin = (limit / 10).min(DEADLINE_MARGIN_MAX);
-    let limit = limit - margin;
+    let limit = node_timeout(limit);
     let (amount, unit) = match limit.as_micros() {
         micros @ 0..100_000 => (micros as u64, 'u'),
         // Whole milliseconds repeat from request to request, so HTTP/2 sends them as one byte. gRPC

@@ -6,6 +6,7 @@ mod cluster_time;
 mod concurrency_limit;
 pub(crate) mod connection;
 pub(crate) mod node;
+mod pipelining;
 pub(crate) mod policy;
 pub(crate) mod request;
 pub(crate) mod request_ids;

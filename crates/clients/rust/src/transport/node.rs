@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use crate::ClientConfig;
 use crate::transport::attempt::ask_if_ready;
 use crate::transport::connection::{ClusterName, Connection};
+use crate::transport::pipelining::Pipelining;
 use crate::transport::policy::AttemptError;
 
 /// After a failed attempt to connect, requests fail immediately for this long, instead of trying to
@@ -45,7 +46,8 @@ struct Readiness {
 
 /// A place for one connection, which is opened when it is first needed.
 #[derive(Default)]
-struct Slot {
+pub(super) struct Slot {
+    pub(super) pipelining: Pipelining,
     connection: RwLock<Option<Connection>>,
     /// Locked by the caller that connects, while others wait for its result. Contains the last
     /// failure.
@@ -124,10 +126,22 @@ impl Node {
     /// Returns an open connection, after connecting within `limit` if necessary. An error means
     /// that nothing was sent.
     pub(crate) async fn connection(&self, limit: Duration) -> Result<Connection, AttemptError> {
-        let slot = match &*self.slots {
+        self.connection_in(self.next_slot(), limit).await
+    }
+
+    pub(super) fn next_slot(&self) -> &Slot {
+        match &*self.slots {
             [only] => only,
             slots => &slots[self.next.fetch_add(1, Ordering::Relaxed) % slots.len()],
-        };
+        }
+    }
+
+    /// Like [`Node::connection`], for one of this node's slots.
+    pub(super) async fn connection_in(
+        &self,
+        slot: &Slot,
+        limit: Duration,
+    ) -> Result<Connection, AttemptError> {
         match slot.open() {
             Some(connection) => Ok(connection),
             None => match Box::pin(timeout(limit, self.dial(slot))).await {

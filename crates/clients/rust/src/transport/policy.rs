@@ -123,6 +123,11 @@ impl AttemptError {
         matches!(self, AttemptError::Failed(failure) if failure.is_overload())
     }
 
+    /// Whether the attempt was refused because of its credentials.
+    pub(crate) fn is_unauthenticated(&self) -> bool {
+        matches!(self, AttemptError::Failed(failure) if failure.reason == Reason::Unauthenticated)
+    }
+
     /// Whether the attempt, if it was a mutating request, may have taken effect.
     pub(crate) fn outcome_unknown(&self) -> bool {
         match self {

@@ -1,6 +1,8 @@
 //! A cluster of scripted nodes. Each is a real gRPC server with its own runtime, so that one of
 //! them can be killed or frozen like a process.
 
+mod pipeline;
+
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -18,6 +20,8 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
+pub(crate) use self::pipeline::{Pipelines, Support};
+
 /// A node's reaction to a request. If there is none in its script, the node answers normally.
 pub(crate) enum Step {
     Fail(Failure),
@@ -31,6 +35,8 @@ pub(crate) enum Step {
     Delay(Duration),
     /// Freezes the whole node for several seconds, as SIGSTOP would. Its sockets stay open.
     Freeze,
+    /// Ends the pipeline that has carried the request with this failure.
+    EndPipeline(Failure),
     /// Sends these pages of a scan, and then this status.
     PagesThenStatus(Vec<ScanResponse>, Status),
 }
@@ -48,6 +54,7 @@ pub(crate) struct Script {
     pub(crate) given_up: usize,
     pub(crate) statuses: usize,
     pub(crate) status: StatusResponse,
+    pub(crate) pipelines: Pipelines,
 }
 
 pub(crate) struct FakeNode {
@@ -171,7 +178,7 @@ impl Service {
         let step = self.script.lock().steps.pop_front();
         match step {
             None | Some(Step::PagesThenStatus(..)) => Ok(Response::new(answer)),
-            Some(Step::Fail(failure)) => Err(failure.into()),
+            Some(Step::Fail(failure) | Step::EndPipeline(failure)) => Err(failure.into()),
             Some(Step::HintLeader(leader)) => {
                 let mut response = Response::new(answer);
                 response
@@ -303,25 +310,7 @@ impl KeyValue for Service {
         &self,
         requests: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<BoxedStream<PipelineResponse>>, Status> {
-        let answers = requests.into_inner().map(|request| {
-            let request = request?;
-            let Some(pipeline_request::Request::Put(put)) = request.request else {
-                return Err(Status::unimplemented("only puts"));
-            };
-            // The answers are as large as the requests, so that flow control limits both
-            // directions.
-            let answer = GetResponse {
-                found: true,
-                value: put.value,
-                ..Default::default()
-            };
-            Ok(PipelineResponse {
-                id: request.id,
-                response: Some(pipeline_response::Response::Get(answer)),
-                leader_address: String::new(),
-            })
-        });
-        Ok(Response::new(answers.boxed()))
+        self.open_pipeline(requests)
     }
 }
 

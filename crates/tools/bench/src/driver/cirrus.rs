@@ -188,7 +188,8 @@ impl Driver for CirrusDriver {
             self.client.clone()
         };
         Ok(CirrusSession {
-            client,
+            // Sessions measure plain gRPC calls. Pipelines have a mode of their own.
+            client: client.without_pipelining(),
             script_us: self.script_us.clone(),
         })
     }

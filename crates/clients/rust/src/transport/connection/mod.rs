@@ -10,6 +10,7 @@
 //! dropped. Every request in flight then fails immediately.
 
 mod body;
+mod duplex;
 mod exchange;
 mod socket;
 mod unary;
@@ -17,18 +18,20 @@ mod unary;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_platform::Http2Backpressure;
 use cirrus_proto::CLUSTER_METADATA;
+pub(crate) use duplex::Duplex;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Ping, PingPong, SendStream};
 use http::{HeaderName, HeaderValue, Request, Uri};
+use socket::Socket;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::{Authorization, ClientConfig};
-use socket::Socket;
 
 /// Flow-control windows: bytes that a node may send before a caller has read them, for one answer
 /// and for the whole connection.
@@ -151,6 +154,10 @@ impl Connection {
         self.origin.clone()
     }
 
+    pub(crate) fn authorization(&self) -> &Authorization {
+        &self.authorization
+    }
+
     /// Sends a request's headers, with the cluster's id and the credentials. `end_of_stream` means
     /// that no body follows.
     fn open_stream(
@@ -180,6 +187,18 @@ impl Connection {
     /// Whether the connection can still take new requests.
     pub(crate) fn is_open(&self) -> bool {
         !self.ended.load(Ordering::Acquire)
+    }
+
+    /// Like [`Connection::is_open`], but also finds out whether the node has announced that it will
+    /// close the connection.
+    pub(crate) fn accepts_streams(&mut self) -> bool {
+        let readiness = self
+            .requests
+            .poll_ready(&mut Context::from_waker(Waker::noop()));
+        if matches!(readiness, Poll::Ready(Err(_))) {
+            self.ended.store(true, Ordering::Release);
+        }
+        self.is_open()
     }
 }
 

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use cirrus_proto::codec::framing::OneMessage;
 use http::header::{CONTENT_TYPE, TE};
+use http::response::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use tonic::metadata::GRPC_CONTENT_TYPE;
@@ -24,7 +25,8 @@ impl Connection {
         bytes_max: usize,
     ) -> Result<(HeaderMap, Bytes), Status> {
         let answer = {
-            let request = self.request_head(path, deadline);
+            let mut request = self.request_head(path);
+            request.headers_mut().insert(GRPC_TIMEOUT, deadline);
             let (answer, mut stream) = self.open_stream(request, false)?;
             if stream.send_data(message, true).is_err() {
                 // The answer then reports what has ended the stream first. The node may have
@@ -35,20 +37,7 @@ impl Connection {
         };
 
         let (head, mut body) = answer.await?.into_parts();
-        // A failure usually has only headers.
-        if let Some(status) = failure(&head.headers) {
-            return Err(status);
-        }
-        if head.status != StatusCode::OK {
-            return Err(Status::new(
-                code_of(head.status),
-                format!(
-                    "the response has the HTTP status {}, not a gRPC result; check that the \
-                     endpoint is a node's gRPC port, and that any proxy supports gRPC",
-                    head.status
-                ),
-            ));
-        }
+        check_head(&head)?;
 
         let mut message = OneMessage::new(bytes_max);
         while let Some(part) = body.data().await.transpose()? {
@@ -72,7 +61,7 @@ impl Connection {
 
     /// Returns the method, the URI and the headers that gRPC prescribes for a request.
     #[inline]
-    fn request_head(&self, path: &'static str, deadline: HeaderValue) -> Request<()> {
+    pub(super) fn request_head(&self, path: &'static str) -> Request<()> {
         let mut uri = self.origin().into_parts();
         uri.path_and_query = Some(PathAndQuery::from_static(path));
 
@@ -84,9 +73,27 @@ impl Connection {
         let headers = request.headers_mut();
         headers.insert(TE, const { HeaderValue::from_static("trailers") });
         headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-        headers.insert(GRPC_TIMEOUT, deadline);
         request
     }
+}
+
+/// Fails unless messages may follow the head of an answer.
+pub(super) fn check_head(head: &Parts) -> Result<(), Status> {
+    // A failure usually has only headers.
+    if let Some(status) = failure(&head.headers) {
+        return Err(status);
+    }
+    if head.status != StatusCode::OK {
+        return Err(Status::new(
+            code_of(head.status),
+            format!(
+                "the response has the HTTP status {}, not a gRPC result; check that the endpoint \
+                 is a node's gRPC port, and that any proxy supports gRPC",
+                head.status
+            ),
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the gRPC status in headers or trailers, unless there is none, or it is 0 (OK).

@@ -6,7 +6,6 @@
 //! under Valgrind would be so slow that their batches formed differently in each run.
 
 mod callgrind;
-mod pipeline;
 mod requests;
 
 use std::fmt;
@@ -169,7 +168,9 @@ async fn connect_senders(
     connector: Connector,
 ) -> Result<Vec<Sender>> {
     let client = Client::connect(config).await?;
-    request.prepare(&client, &connector).await?;
+    request
+        .prepare(&client.without_pipelining(), &connector)
+        .await?;
 
     let mut senders = Vec::new();
     for number in 0..request.clients() {

@@ -17,7 +17,6 @@ use cirrus_tests::sql::{database, execute_request, statement};
 use futures::future::try_join_all;
 use serde_json::json;
 
-use super::pipeline::CallPipeline;
 use crate::randomness::Dice;
 
 const VALUE: &[u8] = &[7; 256];
@@ -106,7 +105,7 @@ pub(super) enum Request {
     Scan,
     /// Calls a procedure that reads and changes two keys of one user.
     Call,
-    /// The same call, with others on a pipeline.
+    /// The same call, with others on the stream that the client shares among them.
     PipelinedCall,
     /// The same call in a library with 200 more functions.
     LargeLibraryCall,
@@ -197,8 +196,6 @@ pub(super) struct Sender {
     client: Client,
     /// The connection for Redis's commands, if the load has them.
     redis: Option<RedisClient>,
-    /// The stream for calls, if the load has one.
-    pipeline: Option<CallPipeline>,
     /// The user whose database this client inserts into.
     user: String,
     dice: Dice,
@@ -221,15 +218,15 @@ impl Sender {
             Request::Set | Request::Zadd => Some(connect_redis(client, connector).await?),
             _ => None,
         };
-        let pipeline = match request {
-            Request::PipelinedCall => Some(CallPipeline::open(client, &user).await?),
-            _ => None,
+        // The other loads stand for separate clients, which have one request each under way.
+        let client = match request {
+            Request::PipelinedCall => client.clone(),
+            _ => client.without_pipelining(),
         };
         Ok(Sender {
             request,
-            client: client.clone(),
+            client,
             redis,
-            pipeline,
             dice: Dice::new(0, &user),
             user,
         })
@@ -252,8 +249,10 @@ impl Sender {
             Request::PipelinedCall => {
                 let count = self.request.requests_in_flight();
                 let calls = (0..count).map(|_| self.draw_increment()).collect();
-                let pipeline = self.pipeline.as_mut().context("no pipeline")?;
-                pipeline.exchange(calls).await
+                for outcome in self.client.raw().send_many(calls).await {
+                    outcome?;
+                }
+                Ok(())
             }
             Request::Lookup => self.look_up("cost.lookup").await,
             Request::ReadOnlyLookup => self.look_up("cost.read_only_lookup").await,
