@@ -85,6 +85,38 @@ def check_calls(db):
     raises(cirrus.CirrusError, "LIBRARY_INVALID", db.upload, "check", "function (")
 
 
+def check_call_many_returns_each_outcome_in_order(db):
+    calls = [("check.echo", f"key-{number}", number) for number in range(2000)]
+    calls[7] = ("check.sell", "shoes")
+    calls[8] = ("check.keys", ["{t}1", "{t}2"], 5)
+    outcomes = db.call_many(iter(calls))
+    assert type(outcomes[7]) is cirrus.ProcedureFailed and outcomes[7].procedure_reason == "SOLD_OUT"
+    assert outcomes[8] == ["{t}1", "{t}2", 5] and outcomes[:7] + outcomes[9:] == [*range(7), *range(9, 2000)]
+    assert db.call_many([]) == [] and db.without_pipelining().call_many([("check.echo", "k", "a")], as_bytes=True) == [b"a"]
+
+    raises(TypeError, "must be a tuple", db.call_many, ["check.echo", "k"])
+    raises(TypeError, "must be a tuple", db.call_many, [("check.echo",)])
+    raises(ValueError, "at least one key", db.call_many, [("check.echo", [])])
+
+
+def check_insert_many_says_how_far_it_got(db):
+    bulk = db.sql("ada", "bulk")
+    bulk.execute('CREATE TABLE "a ""b""" (id INTEGER PRIMARY KEY, "order")')
+    insert = partial(bulk.insert_many, 'a "b"', ["id", "order"])
+    count = partial(bulk.query, 'SELECT count(*) FROM "a ""b"""')
+    assert insert([]) == 0 and insert((number, f"text {number}") for number in range(2345)) == 2345
+
+    failed = raises(cirrus.SqlFailed, "the first 1000 rows", insert, [[number, None] for number in [*range(3000, 4500), 0]])
+    assert failed.metadata["inserted_rows"] == "1000" and list(count()) == [(3345,)]
+
+    valid = [(number, None) for number in range(5000, 7000)]
+    raises(cirrus.CirrusError, "the row at index 2000 has 1", insert, [*valid, (1,)])
+    raises(TypeError, "value 2 of a row", insert, [*valid, (1, [])])
+    raises(TypeError, "a row must be a list or a tuple", insert, ["ab"])
+    raises(TypeError, "list of names", bulk.insert_many, "t", "id", [])
+    assert list(count()) == [(3345,)], "wrong arguments have inserted something"
+
+
 def check_databases(db):
     orders = db.sql("ada", "orders")
     created, inserted = orders.transaction(
@@ -221,6 +253,8 @@ async def check_async():
     assert [key async for key in db.keys("{scan}", limit=1)] == [b"{scan}0000"]
     assert await db.call("check.echo", "k", [1, {"a": None}]) == [1, {"a": None}]
     assert list(await db.sql("ada", "orders").query("SELECT count(*) FROM t")) == [(2,)]
+    assert await db.call_many(("check.echo", "k", number) for number in range(500)) == list(range(500))
+    assert await db.sql("ada", "orders").insert_many("t", ["body"], [["y"], ["z"]]) == 2
     watch, values = await db.watch("async"), db.live_call("check.read", "async")
     assert await values.__anext__() == "a" and list(await db.sql("watched", "notes").live("SELECT n FROM t").__anext__()) == [(21,)]
     await db.put("async", "c")
@@ -255,6 +289,8 @@ def main():
         check_keys,
         check_scans,
         check_calls,
+        check_call_many_returns_each_outcome_in_order,
+        check_insert_many_says_how_far_it_got,
         check_databases,
         check_request_ids,
         check_comparisons,

@@ -13,16 +13,17 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};
 
+use crate::calls::{call_request, listed_call_request, outcome_list};
 use crate::operations::{
     Compare, Operation, answer_of_write, entry, result, result_list, send_alone,
 };
 use crate::process::OfProcess;
 use crate::request::Request;
 use crate::scan::{DeleteRange, Pages};
-use crate::sql::{Statement, results};
+use crate::sql::{Row, Statement, inserted_count, results};
 use crate::sql_connection::SqlConnection;
 use crate::streams::{Changes, Results};
-use crate::values::{Raw, RequestId, consistency, from_lua, seconds, to_lua};
+use crate::values::{Raw, RequestId, consistency, from_lua, seconds};
 
 /// A connected client.
 #[pyclass(frozen, module = "cirrus._native")]
@@ -110,6 +111,10 @@ impl Connection {
         Ok(Connection::new(
             self.client()?.with_timeout(seconds(timeout, "timeout")?),
         ))
+    }
+
+    fn without_pipelining(&self) -> PyResult<Self> {
+        Ok(Connection::new(self.client()?.without_pipelining()))
     }
 
     fn set_token(&self, token: &str) -> PyResult<()> {
@@ -295,6 +300,29 @@ impl Connection {
         })
     }
 
+    /// Returns each call's result, or its exception.
+    fn call_many(
+        &self,
+        calls: Vec<Bound<'_, PyAny>>,
+        as_bytes: bool,
+        consistency_name: Option<&str>,
+    ) -> PyResult<Request> {
+        let consistency = consistency(consistency_name)?;
+        let mut requests = Vec::with_capacity(calls.len());
+        for call in &calls {
+            requests.push(CallRequest {
+                consistency,
+                ..listed_call_request(call)?
+            });
+        }
+
+        let client = self.client()?;
+        let work = async move { Ok(client.raw().send_many(requests).await) };
+        Ok(Request::new(work, move |py, outcomes| {
+            outcome_list(py, outcomes, as_bytes)
+        }))
+    }
+
     /// Returns the changes and their first position, once no change can be missed.
     fn watch(&self, prefix: Raw, position: String) -> PyResult<Request> {
         let client = self.client()?;
@@ -371,6 +399,26 @@ impl Connection {
         self.request(request, |py, answer| results(py, answer.results))
     }
 
+    /// Returns the number of rows.
+    fn insert_many(
+        &self,
+        user: Raw,
+        dbname: String,
+        dbfile: u32,
+        table: String,
+        columns: Vec<String>,
+        rows: Vec<Row>,
+    ) -> PyResult<Request> {
+        let client = self.client()?;
+        let database = database(user, dbname, dbfile);
+        let rows = rows.into_iter().map(|row| row.0).collect();
+        let work = async move {
+            let inserting = client.raw().insert_many(&database, &table, &columns, rows);
+            Ok(inserting.await)
+        };
+        Ok(Request::new(work, inserted_count))
+    }
+
     fn sql_connection(&self, user: Raw, dbname: String, dbfile: u32) -> PyResult<SqlConnection> {
         let database = self.client()?.database(user.0, dbname).in_dbfile(dbfile);
         Ok(SqlConnection::new(database.connect()))
@@ -392,32 +440,4 @@ impl Connection {
         };
         self.request(request, |py, answer| results(py, answer.results))
     }
-}
-
-fn call_request(
-    procedure: String,
-    keys: Vec<Raw>,
-    arguments: &Bound<'_, PyTuple>,
-) -> PyResult<CallRequest> {
-    let mut keys = keys.into_iter().map(|key| key.0);
-    let key = keys.next().ok_or_else(|| {
-        PyValueError::new_err(
-            "a call needs at least one key, which determines the shard that runs the procedure",
-        )
-    })?;
-    let more_keys = keys.collect();
-
-    let mut values = Vec::with_capacity(arguments.len());
-    for (index, argument) in arguments.iter().enumerate() {
-        values.push(to_lua(&argument, &format!("argument {index}"), 0)?);
-    }
-
-    Ok(CallRequest {
-        procedure,
-        key,
-        more_keys,
-        values,
-        typed_result: true,
-        ..Default::default()
-    })
 }

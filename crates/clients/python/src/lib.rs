@@ -18,6 +18,7 @@
 //!
 //! Next stop on a request's path: `cirrus-client`.
 
+mod calls;
 mod connection;
 mod exceptions;
 mod operations;

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use cirrus_client::ClientError;
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::{AbortHandle, Abortable, BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use crate::exceptions::exception;
@@ -20,7 +19,7 @@ const SIGNALS_EVERY: Duration = Duration::from_millis(50);
 /// Converts the answer to a Python object. This needs the interpreter's lock.
 pub(crate) type Answer = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
-type Work = BoxFuture<'static, Result<Answer, ClientError>>;
+pub(crate) type Work = BoxFuture<'static, Result<Answer, ClientError>>;
 
 /// A request that a method of `Connection` has created. To send it, Python calls `wait` or, for an
 /// event loop, `start`.
@@ -77,13 +76,13 @@ impl Request {
         }
     }
 
-    /// Sends the request. Its answer arrives in `replies` with this number.
-    fn start(&self, py: Python<'_>, replies: &Replies, number: u64) -> PyResult<()> {
-        let work = self.take()?;
-        let inbox = replies.inbox();
-        let task = runtime(py)?.spawn(async move { inbox.put(number, work.await) });
-        *self.task.lock() = Some(task.abort_handle());
-        Ok(())
+    /// Queues the request until `replies` sends it, and returns how many requests are queued there.
+    /// Its answer arrives in `replies` with this number.
+    fn start(&self, replies: &Replies, number: u64) -> PyResult<usize> {
+        let (task, registration) = AbortHandle::new_pair();
+        let work = Abortable::new(self.take()?, registration);
+        *self.task.lock() = Some(task);
+        replies.queue(number, work)
     }
 
     /// Stops waiting for the answer. A write may still take effect.

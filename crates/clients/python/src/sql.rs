@@ -1,5 +1,8 @@
 //! Converts SQL statements with their parameters, and the rows that they return.
 
+use std::fmt::Display;
+
+use cirrus_client::sql::InsertError;
 use cirrus_client::v1::sql_cell::Kind;
 use cirrus_client::v1::{SqlCell, SqlNamedParameter, SqlNull, SqlResult, SqlStatement};
 use pyo3::exceptions::{PyTypeError, PyValueError};
@@ -7,6 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 use pyo3::{Borrowed, IntoPyObjectExt as _};
 
+use crate::exceptions::exception;
 use crate::values::{raw, whole};
 
 /// A statement's text and its parameters: a list or tuple for `?`, a dict for `:name`.
@@ -35,7 +39,7 @@ impl<'py> FromPyObject<'_, 'py> for Statement {
             for (value, number) in parameters.try_iter()?.zip(1..) {
                 statement
                     .parameters
-                    .push(cell(&value?, &format!("parameter {number}"))?);
+                    .push(cell(&value?, &format_args!("parameter {number}"))?);
             }
         } else {
             let kind = parameters.get_type().name()?;
@@ -47,9 +51,46 @@ impl<'py> FromPyObject<'_, 'py> for Statement {
     }
 }
 
+/// A row of `insert_many`: a list or a tuple.
+pub(crate) struct Row(pub(crate) Vec<SqlCell>);
+
+impl<'py> FromPyObject<'_, 'py> for Row {
+    type Error = PyErr;
+
+    fn extract(row: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        if !row.is_instance_of::<PyList>() && !row.is_instance_of::<PyTuple>() {
+            let kind = row.get_type().name()?;
+            return Err(PyTypeError::new_err(format!(
+                "a row must be a list or a tuple, not {kind}"
+            )));
+        }
+
+        let mut cells = Vec::with_capacity(row.len()?);
+        for (value, number) in row.try_iter()?.zip(1..) {
+            cells.push(cell(&value?, &format_args!("value {number} of a row"))?);
+        }
+        Ok(Row(cells))
+    }
+}
+
+/// Returns the result of `insert_many`, or raises an exception that says how far it got.
+pub(crate) fn inserted_count(
+    py: Python<'_>,
+    outcome: Result<u64, InsertError>,
+) -> PyResult<Py<PyAny>> {
+    let stopped = match outcome {
+        Ok(count) => return count.into_py_any(py),
+        Err(stopped) => stopped,
+    };
+    let error = exception(py, &stopped.error);
+    let metadata = error.value(py).getattr("metadata")?;
+    metadata.set_item("inserted_rows", stopped.inserted_rows.to_string())?;
+    Err(error)
+}
+
 /// Converts an entry of a dict of parameters. A name without a prefix stands for `:name`.
 fn named_parameter(name: String, value: &Bound<'_, PyAny>) -> PyResult<SqlNamedParameter> {
-    let value = Some(cell(value, &format!("parameter {name:?}"))?);
+    let value = Some(cell(value, &format_args!("parameter {name:?}"))?);
     let name = if name.starts_with([':', '@', '$']) {
         name
     } else {
@@ -59,7 +100,7 @@ fn named_parameter(name: String, value: &Bound<'_, PyAny>) -> PyResult<SqlNamedP
 }
 
 /// Converts a parameter. `name` is its name in errors.
-fn cell(value: &Bound<'_, PyAny>, name: &str) -> PyResult<SqlCell> {
+fn cell(value: &Bound<'_, PyAny>, name: &dyn Display) -> PyResult<SqlCell> {
     let kind = if value.is_none() {
         Kind::Null(SqlNull {})
     } else if let Ok(number) = value.cast::<PyInt>() {

@@ -1,5 +1,6 @@
 //! Converts values between Python and Cirrus.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,7 +39,7 @@ impl<'py> FromPyObject<'_, 'py> for Delta {
 
     fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
         let number = value.cast::<PyInt>()?;
-        whole(&number, "delta").map(Delta)
+        whole(&number, &"delta").map(Delta)
     }
 }
 
@@ -76,7 +77,7 @@ pub(crate) fn raw(value: &Bound<'_, PyAny>) -> PyResult<Option<Bytes>> {
 }
 
 /// Converts a whole number. `name` is its name in the error for a number that is too large.
-pub(crate) fn whole(number: &Bound<'_, PyInt>, name: &str) -> PyResult<i64> {
+pub(crate) fn whole(number: &Bound<'_, PyInt>, name: &dyn Display) -> PyResult<i64> {
     number.extract().map_err(|_| {
         PyOverflowError::new_err(format!("{name} does not fit in a signed 64-bit number"))
     })
@@ -117,7 +118,11 @@ pub(crate) fn consistency(name: Option<&str>) -> PyResult<i32> {
 
 /// Converts an argument of a procedure. `name` is its name in errors, and `depth` is the number of
 /// lists and dicts around `value`.
-pub(crate) fn to_lua(value: &Bound<'_, PyAny>, name: &str, depth: usize) -> PyResult<LuaValue> {
+pub(crate) fn to_lua(
+    value: &Bound<'_, PyAny>,
+    name: &dyn Display,
+    depth: usize,
+) -> PyResult<LuaValue> {
     if depth > VALUE_DEPTH_MAX {
         let problem = format!("{name} has lists and dicts nested more than {VALUE_DEPTH_MAX} deep");
         return Err(PyValueError::new_err(problem));
@@ -158,7 +163,7 @@ pub(crate) fn to_lua(value: &Bound<'_, PyAny>, name: &str, depth: usize) -> PyRe
 }
 
 /// Like [`to_lua`], for a dict.
-fn dict_to_lua(dict: &Bound<'_, PyDict>, name: &str, depth: usize) -> PyResult<LuaValue> {
+fn dict_to_lua(dict: &Bound<'_, PyDict>, name: &dyn Display, depth: usize) -> PyResult<LuaValue> {
     let mut entries = Vec::new();
     for (key, value) in dict.iter() {
         let Some(key) = raw(&key)? else {

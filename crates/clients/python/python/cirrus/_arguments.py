@@ -16,6 +16,9 @@ Parameters = Union[Sequence[Any], "dict[str, Any]"]
 Statement = Union[str, "tuple[str, Parameters]"]
 """A statement without parameters, or a tuple of a statement and its parameters."""
 
+Call = tuple[Any, ...]
+"""A procedure's name, its key or a list of keys, and its other arguments."""
+
 
 class RequestId(NamedTuple):
     """Identifies one write. However often the write is sent with this id, it takes effect once, and gets its first answer."""
@@ -34,6 +37,13 @@ def key_list(keys: Iterable[Text]) -> list[Text]:
     if isinstance(keys, (str, bytes, bytearray)):
         raise TypeError("keys must be a list of keys")
     return list(keys)
+
+
+def column_list(columns: Iterable[str]) -> list[str]:
+    """Refuses a single name, whose characters would otherwise be taken for columns."""
+    if isinstance(columns, str):
+        raise TypeError("columns must be a list of names")
+    return list(columns)
 
 
 def page_limit(limit: int) -> int:

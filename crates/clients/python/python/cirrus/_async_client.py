@@ -2,68 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import itertools
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Literal, TypeVar, overload
-from weakref import WeakKeyDictionary
+from typing import Any, Literal, overload
 
 from . import _arguments, _native
 from ._answers import DeletedUser, Entry, Page, Rows, TransactionOutcome, page_of
-from ._arguments import Parameters, RequestId, Statement, Text
+from ._arguments import Call, Parameters, RequestId, Statement, Text
 from ._compare import Compare
 from ._errors import CirrusError
+from ._event_loop import answer as _answer
 from ._native import Operation
 from ._streams import AsyncLive, AsyncWatch
-
-_Answer = TypeVar("_Answer")
-
-
-class _Waiting:
-    """The requests of one event loop that are still waiting for an answer."""
-
-    def __init__(self) -> None:
-        self._replies = _native.Replies()
-        self._futures: dict[int, asyncio.Future[Any]] = {}
-        self._numbers = itertools.count()
-
-    async def answer(self, loop: asyncio.AbstractEventLoop, request: _native.Request[_Answer]) -> _Answer:
-        if not self._futures:
-            loop.add_reader(self._replies.fileno(), self._settle)
-        number = next(self._numbers)
-        future: asyncio.Future[_Answer] = loop.create_future()
-        self._futures[number] = future
-        try:
-            request.start(self._replies, number)
-            return await future
-        finally:
-            request.cancel()
-            del self._futures[number]
-            if not self._futures:
-                loop.remove_reader(self._replies.fileno())
-
-    def _settle(self) -> None:
-        for number, value, error in self._replies.take():
-            future = self._futures.get(number)
-            if future is None or future.done():
-                continue
-            if error is None:
-                future.set_result(value)
-            else:
-                future.set_exception(error)
-
-
-_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Waiting] = WeakKeyDictionary()
-
-
-async def _answer(request: _native.Request[_Answer]) -> _Answer:
-    loop = asyncio.get_running_loop()
-    waiting = _loops.get(loop)
-    if waiting is None:
-        waiting = _loops[loop] = _Waiting()
-    return await waiting.answer(loop, request)
 
 
 async def connect_async(
@@ -96,6 +47,10 @@ class AsyncClient:
     def with_timeout(self, timeout: float) -> AsyncClient:
         """Like `Client.with_timeout`."""
         return AsyncClient(self._connection.with_timeout(timeout))
+
+    def without_pipelining(self) -> AsyncClient:
+        """Like `Client.without_pipelining`."""
+        return AsyncClient(self._connection.without_pipelining())
 
     async def get(self, key: Text, *, consistency: str | None = None) -> bytes | None:
         """Like `Client.get`."""
@@ -272,6 +227,10 @@ class AsyncClient:
         keys, arguments = _arguments.keys_and_arguments(arguments, keys)
         return await _answer(self._connection.call(procedure, keys, arguments, as_bytes, consistency, request_id))
 
+    async def call_many(self, calls: Iterable[Call], *, as_bytes: bool = False, consistency: str | None = None) -> list[Any]:
+        """Like `Client.call_many`."""
+        return await _answer(self._connection.call_many(list(calls), as_bytes, consistency))
+
     def live_call(self, procedure: str, *arguments: Any, keys: Sequence[Text] | None = None, as_bytes: bool = False) -> AsyncLive[Any]:
         """Like `Client.live_call`, but for `async for`."""
         keys, arguments = _arguments.keys_and_arguments(arguments, keys)
@@ -311,6 +270,10 @@ class AsyncDatabase:
         """Like `Database.transaction`."""
         answers = await _answer(self._connection.execute(*self._name, _arguments.statements(statements), request_id))
         return [Rows(*answer) for answer in answers]
+
+    async def insert_many(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> int:
+        """Like `Database.insert_many`."""
+        return await _answer(self._connection.insert_many(*self._name, table, _arguments.column_list(columns), list(rows)))
 
     @asynccontextmanager
     async def begin(self) -> AsyncIterator[AsyncConnection]:

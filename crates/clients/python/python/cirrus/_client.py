@@ -9,7 +9,7 @@ from typing import Any, Literal, overload
 
 from . import _arguments, _native
 from ._answers import DeletedUser, Entry, Page, Rows, TransactionOutcome, page_of
-from ._arguments import Parameters, RequestId, Statement, Text
+from ._arguments import Call, Parameters, RequestId, Statement, Text
 from ._compare import Compare
 from ._errors import CirrusError
 from ._native import Operation
@@ -58,6 +58,10 @@ class Client:
     def with_timeout(self, timeout: float) -> Client:
         """The same client, with another timeout in seconds for its requests. Both clients use the same connections."""
         return Client(self._connection.with_timeout(timeout))
+
+    def without_pipelining(self) -> Client:
+        """The same client, but each request is a gRPC call of its own. By default, concurrent requests share a stream, which is faster."""
+        return Client(self._connection.without_pipelining())
 
     def get(self, key: Text, *, consistency: str | None = None) -> bytes | None:
         """The value of a key, or None if it has none.
@@ -263,6 +267,14 @@ class Client:
         keys, arguments = _arguments.keys_and_arguments(arguments, keys)
         return self._connection.call(procedure, keys, arguments, as_bytes, consistency, request_id).wait()
 
+    def call_many(self, calls: Iterable[Call], *, as_bytes: bool = False, consistency: str | None = None) -> list[Any]:
+        """Runs calls concurrently, up to 256 at a time: `call_many([("shop.reserve", key, 5), ("bank.pay", [payer, payee], 30)])`.
+
+        Returns each call's result, in the order of `calls`. A call that fails has its `CirrusError` there instead, and does not stop the
+        others. Each call is atomic by itself, has its own timeout, and may take effect before or after any other.
+        """
+        return self._connection.call_many(list(calls), as_bytes, consistency).wait()
+
     def live_call(self, procedure: str, *arguments: Any, keys: Sequence[Text] | None = None, as_bytes: bool = False) -> Live[Any]:
         """Like `call`, for a read-only procedure. It runs again whenever something that it has read changes."""
         keys, arguments = _arguments.keys_and_arguments(arguments, keys)
@@ -300,6 +312,14 @@ class Database:
         """Runs statements in order. Either all of them take effect, or none does. Each is a str, or a tuple of a str and its parameters."""
         answers = self._connection.execute(*self._name, _arguments.statements(statements), request_id).wait()
         return [Rows(*answer) for answer in answers]
+
+    def insert_many(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> int:
+        """Inserts rows, and returns their number: `insert_many("orders", ["item", "price"], [("shoes", 80), ("hat", 25.5)])`.
+
+        The rows are inserted in order, in steps of up to 1,000 rows and 1 MiB. Each step is a transaction with its own timeout, but the
+        whole insert is not atomic. If a step fails, the `CirrusError` has the rows of the earlier steps in `metadata["inserted_rows"]`.
+        """
+        return self._connection.insert_many(*self._name, table, _arguments.column_list(columns), list(rows)).wait()
 
     @contextmanager
     def begin(self) -> Iterator[Connection]:
