@@ -1,5 +1,6 @@
 import { create } from "@bufbuild/protobuf";
 import { type Bytes, type Key, toBytes } from "./bytes.js";
+import { type Call, type Outcomes, settleAll, type UncheckedCall } from "./call-many.js";
 import { deleteRange, type DeleteRangeOptions } from "./delete-range.js";
 import { type Entry, entryOf } from "./entry.js";
 import { CirrusError, malformedAnswer, withOutcome } from "./error.js";
@@ -18,9 +19,13 @@ import { Database } from "./sql/database.js";
 import { type Branch, encodeBranch, type Transaction, type TransactionOutcome } from "./transaction.js";
 import { Nodes } from "./transport/nodes.js";
 import { type DeletedUser, deleteUser, listUsers } from "./users.js";
-import { decodeValue } from "./value.js";
+import { decodeValue, type Value } from "./value.js";
 import { Watch, type WatchOptions } from "./watch.js";
 import * as writes from "./writes.js";
+
+/** How many calls `callMany` runs at a time. Without pipelines, each needs a connection, and a browser has only six to a node. */
+const CONCURRENT_CALLS_IN_PIPELINES = 256;
+const CONCURRENT_CALLS_ALONE = 16;
 
 /**
  * A client of one cluster. If a node fails, it repeats a request on another one, and a write still takes effect only once. Create one for
@@ -249,13 +254,35 @@ export class Cirrus<Procedures extends Record<keyof Procedures, Signature> = Any
    * @example
    * const left = await db.call("bank.transfer", ["{ada}.credit", "{bob}.credit"], [30]);
    */
-  async call<Name extends keyof Procedures & string>(
+  call<Name extends keyof Procedures & string>(
     procedure: Name,
     keys: Keys<Procedures[Name]>,
     ...[args, options = {}]: ArgsAndOptions<Procedures[Name], CallOptions<Procedures[Name]>>
   ): Promise<Procedures[Name]["result"]> {
-    const request = { ...callRequest(procedure, keys, args), consistency: encodeConsistency(options) };
-    return decodeValue((await this.raw.send(ProceduresService.method.call, request, options)).value, options.asBytes);
+    return this.#call({ procedure, keys, args, consistency: options.consistency, asBytes: options.asBytes }, options);
+  }
+
+  /**
+   * Runs calls concurrently, and returns the outcome of each, in the order of `calls`. A call that fails does not stop the others. Each
+   * call is atomic by itself, has its own timeout, and may take effect before or after any other. Up to 256 calls run at a time, or 16 if
+   * the client does not pipeline. After an abort, the calls without a result have the signal's reason as their outcome.
+   *
+   * @example
+   * const outcomes = await db.callMany(pages.map((page) => ({ procedure: "counters.incr", keys: page, args: [1] })));
+   * for (const outcome of outcomes) console.log(outcome.status === "fulfilled" ? outcome.value : outcome.reason);
+   */
+  async callMany<const Calls extends readonly Call<Procedures>[]>(
+    calls: Calls,
+    options: RequestOptions = {},
+  ): Promise<Outcomes<Procedures, Calls>> {
+    const concurrency = this.#nodes.pipelining === undefined ? CONCURRENT_CALLS_ALONE : CONCURRENT_CALLS_IN_PIPELINES;
+    return (await settleAll(calls, concurrency, (call) => this.#call(call, options))) as Outcomes<Procedures, Calls>;
+  }
+
+  async #call({ procedure, keys, args, consistency, asBytes }: UncheckedCall, options: RequestOptions): Promise<Value> {
+    const request = callRequest(procedure, keys, args);
+    request.consistency = encodeConsistency({ consistency });
+    return decodeValue((await this.raw.send(ProceduresService.method.call, request, options)).value, asBytes);
   }
 
   /**

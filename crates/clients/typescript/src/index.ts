@@ -1,5 +1,6 @@
 // The client of Cirrus for Node.js and browsers. docs/clients/typescript.md shows how to use it.
 export type { Bytes, Key } from "./bytes.js";
+export type { Call, Outcomes } from "./call-many.js";
 export { Cirrus } from "./client.js";
 export type { DeleteRangeOptions } from "./delete-range.js";
 export type { Entry } from "./entry.js";
@@ -12,6 +13,7 @@ export type { RawClient } from "./raw.js";
 export type { KeyRange, Page, ScanOptions } from "./scan.js";
 export type { Connection } from "./sql/connection.js";
 export type { Database } from "./sql/database.js";
+export type { RowValues } from "./sql/insert.js";
 export { type Cell, decodeCell, type Params, type Row, type Statement, type StatementResult } from "./sql/statement.js";
 export { Compare, type Transaction, type TransactionOutcome } from "./transaction.js";
 export type { DeletedUser } from "./users.js";

@@ -56,17 +56,22 @@ export class RawClient {
     const retry = new Retry(this.#nodes, options, mayChange(method, fields));
     let ticket = needsId ? this.#requestIds.begin() : undefined;
     let isIdRenewed = false;
+    let pipelining = this.#nodes.pipelining;
     const encode = () => toBinary(method.input, ticket === undefined ? request : { ...request, requestId: ticket.id });
     try {
       for (let encoded = encode(); ; ) {
-        const attempt = new Attempt(this.#nodes, method, options.signal);
+        const attempt = pipelining?.attempt(method, encoded, options.signal) ?? new Attempt(this.#nodes, method, options.signal);
         try {
-          const patienceMs = isSlow ? Infinity : retry.patienceMs;
-          const answer = await attempt.exchange(encoded, retry.remainingMs, patienceMs).finally(() => attempt.close());
+          const answer = await attempt.exchange(encoded, retry.remainingMs, isSlow ? Infinity : retry.patienceMs);
+          attempt.close();
           this.#nodes.retryBudget.noteSuccess();
           if (retry.outcomeUnknown && isMissedKill(answer)) throw uncertainKill();
           return answer;
         } catch (failed) {
+          attempt.close();
+          // A node drops a large response if too many others wait on its connection. That must not happen to the retry.
+          if (failed instanceof FailedAttempt && failed.error.reason === "OUTCOME_UNKNOWN") pipelining = undefined;
+
           const clockMs = failed instanceof FailedAttempt ? failed.refusedByClockMs : undefined;
           if (clockMs !== undefined && ticket !== undefined) {
             this.#requestIds.setClock(clockMs);

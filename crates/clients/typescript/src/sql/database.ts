@@ -5,6 +5,7 @@ import type { LiveStream } from "../live/stream.js";
 import { encodeConsistency, type ReadOptions, type RequestOptions } from "../options.js";
 import type { RawClient } from "../raw.js";
 import { Connection } from "./connection.js";
+import { insertMany, type RowValues } from "./insert.js";
 import { decodeResult, encodeStatement, onlyResult, type Params, type Row, type Statement, type StatementResult } from "./statement.js";
 
 /** One SQLite database of one user. The first write creates it. The type `Shape` of a row is the caller's claim, and is not checked. */
@@ -42,6 +43,21 @@ export class Database {
     const encoded = statements.map((statement) => encodeStatement(typeof statement === "string" ? { sql: statement } : statement));
     const { results } = await this.#raw.send(Sql.method.execute, { database: this.name, statements: encoded }, options);
     return results.map((result) => decodeResult(result));
+  }
+
+  /**
+   * Inserts rows into a table, and returns their number. Each row has one value for each of `columns`. The names are quoted, so they may
+   * contain any character.
+   *
+   * The rows are inserted in order, in steps of up to 1,000 rows and 1 MiB. Each step is a transaction with its own timeout, but the whole
+   * insert is not atomic. The first step that fails ends the insert, and its `CirrusError` has the number of rows in the earlier steps as
+   * `metadata.inserted_rows`. A row of the wrong length or with an unsupported value throws a `TypeError` or a `RangeError` before any step.
+   *
+   * @example
+   * await notes.insertMany("notes", ["text", "stars"], [["Buy paper", 3], ["Write to Charles", 5]]);
+   */
+  insertMany(table: string, columns: readonly string[], rows: Iterable<RowValues>, options: RequestOptions = {}): Promise<number> {
+    return insertMany(table, columns, rows, (statements) => this.transaction(statements, options));
   }
 
   /**

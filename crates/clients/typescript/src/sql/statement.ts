@@ -50,7 +50,8 @@ export function onlyResult<Shape = Row>([result]: readonly SqlResult[]): Stateme
   return decodeResult(result);
 }
 
-function encodeCell(value: Cell | boolean): SqlCell {
+/** Throws a `TypeError` or a `RangeError` if SQL has no such value. */
+export function encodeCell(value: Cell | boolean): SqlCell {
   if (value === null) return create(SqlCellSchema, { kind: { case: "null", value: {} } });
   if (typeof value === "boolean") return encodeCell(Number(value));
   if (typeof value === "number" || typeof value === "bigint") return create(SqlCellSchema, { kind: encodeNumber(value) });

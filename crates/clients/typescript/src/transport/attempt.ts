@@ -1,4 +1,4 @@
-import { type DescMessage, type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
+import { type DescMessage, type DescMethod, type DescMethodUnary, fromBinary, type MessageShape } from "@bufbuild/protobuf";
 import { CirrusError, malformedAnswer } from "../error.js";
 import { encodeFrame, FrameDecoder } from "./frames.js";
 import { type HeaderFields, type HttpCall, type HttpResponse, sourceOf } from "./http.js";
@@ -9,15 +9,33 @@ import { onAbort, startTimer } from "./waiting.js";
 
 export type Method<Output extends DescMessage> = Pick<DescMethod, "name" | "parent"> & { output: Output };
 
+/** An attempt of a request that has one answer, whether it travels alone or in a pipeline. */
+export interface UnaryAttempt<Output extends DescMessage> {
+  readonly endpoint: string;
+  exchange(request: Uint8Array, limitMs: number, patienceMs: number): Promise<MessageShape<Output>>;
+  close(): void;
+}
+
+/** Lets the concurrent requests of a client share pipelines. */
+export interface Pipelining {
+  /** Returns nothing if no pipeline can carry the request. */
+  attempt<Output extends DescMessage>(
+    method: DescMethodUnary<DescMessage, Output>,
+    request: Uint8Array,
+    signal: AbortSignal | undefined,
+  ): UnaryAttempt<Output> | undefined;
+}
+
 /**
  * One request to one node. Its methods throw a `FailedAttempt`, or the reason of the caller's signal. It must be closed.
  *
  * Each wait ends after `limitMs`. After `patienceMs`, it only goes on while the node shows that it is healthy.
  */
-export class Attempt<Output extends DescMessage> {
+export class Attempt<Output extends DescMessage> implements UnaryAttempt<Output> {
   readonly endpoint: string;
   readonly #nodes: Nodes;
   readonly #method: Method<Output>;
+  readonly #authorization: Promise<string | undefined> | undefined;
   readonly #forgetSignal: () => void;
   readonly #frames = new FrameDecoder();
   #call: HttpCall | undefined;
@@ -28,26 +46,52 @@ export class Attempt<Output extends DescMessage> {
   #rejectWait: ((reason: unknown) => void) | undefined;
   #isComplete = false;
 
-  constructor(nodes: Nodes, method: Method<Output>, signal: AbortSignal | undefined, endpoint = nodes.current) {
+  /** Without `authorization`, the attempt asks for a token by itself. */
+  constructor(
+    nodes: Nodes,
+    method: Method<Output>,
+    signal: AbortSignal | undefined,
+    endpoint = nodes.current,
+    authorization?: Promise<string | undefined>,
+  ) {
     this.endpoint = endpoint;
     this.#nodes = nodes;
     this.#method = method;
+    this.#authorization = authorization;
     this.#forgetSignal = onAbort(signal, () => this.#abort(signal?.reason));
+  }
+
+  /** Whether the response's headers have come, and have not refused the request. */
+  get isAccepted(): boolean {
+    return this.#response !== undefined;
   }
 
   /** Sends a request that has one answer. */
   exchange(request: Uint8Array, limitMs: number, patienceMs = limitMs): Promise<MessageShape<Output>> {
     return this.#within(limitMs, patienceMs, async () => {
-      await this.#send(request, performance.now() + limitMs);
+      await this.#send(encodeFrame(request), performance.now() + limitMs);
       const answer = await this.#receive();
       if (answer === undefined || (await this.#receive()) !== undefined) throw malformedAnswer("does not have exactly one message");
       return answer;
     });
   }
 
+  /** Sends a body of several frames, whose requests state their own timeouts, and passes each answer on as it arrives. */
+  exchangeMany(
+    body: Uint8Array<ArrayBuffer>,
+    limitMs: number,
+    patienceMs: number,
+    deliver: (answer: MessageShape<Output>) => void,
+  ): Promise<void> {
+    return this.#within(limitMs, patienceMs, async () => {
+      await this.#send(body, undefined);
+      for (let answer = await this.#receive(); answer !== undefined; answer = await this.#receive()) deliver(answer);
+    });
+  }
+
   /** Opens a stream. The node gets no deadline, since that would end the stream. */
   open(request: Uint8Array, limitMs: number, patienceMs = limitMs): Promise<void> {
-    return this.#within(limitMs, patienceMs, () => this.#send(request, undefined));
+    return this.#within(limitMs, patienceMs, () => this.#send(encodeFrame(request), undefined));
   }
 
   /** Returns the stream's next message, or nothing if it has ended with OK. */
@@ -73,7 +117,7 @@ export class Attempt<Output extends DescMessage> {
 
   async #within<T>(limitMs: number, patienceMs: number, work: () => Promise<T>): Promise<T> {
     this.#throwIfAborted();
-    const giveUp = (waitedMs: number) => this.#abort(this.#timedOut(waitedMs));
+    const giveUp = (waitedMs: number) => this.#abort(this.timedOut(waitedMs));
     const timer = startTimer(limitMs, () => giveUp(limitMs));
     const endWatch = patienceMs < limitMs ? this.#nodes.liveness.watch(this.endpoint, patienceMs, giveUp) : undefined;
     try {
@@ -92,17 +136,17 @@ export class Attempt<Output extends DescMessage> {
     }
   }
 
-  async #send(request: Uint8Array, endsAtMs: number | undefined): Promise<void> {
+  async #send(body: Uint8Array<ArrayBuffer>, endsAtMs: number | undefined): Promise<void> {
     const headers: Record<string, string> = { "content-type": "application/grpc-web+proto", "x-grpc-web": "1" };
-    const authorization = await this.#nodes.authorization().catch((cause: unknown) => {
+    const authorization = await (this.#authorization ?? this.#nodes.authorization()).catch((cause: unknown) => {
       throw new FailedAttempt(new CirrusError("UNAUTHENTICATED", `cannot get a token: ${describe(cause)}`, { cause }));
     });
     if (authorization !== undefined) headers["authorization"] = authorization;
-    if (endsAtMs !== undefined) headers["grpc-timeout"] = deadlineHeader(endsAtMs - performance.now());
+    if (endsAtMs !== undefined) headers["grpc-timeout"] = `${nodeTimeoutMs(endsAtMs - performance.now())}m`;
     this.#throwIfAborted();
 
     const path = `/${this.#method.parent.typeName}/${this.#method.name}`;
-    this.#call = this.#nodes.post({ endpoint: this.endpoint, path, headers, body: encodeFrame(request) });
+    this.#call = this.#nodes.post({ endpoint: this.endpoint, path, headers, body });
     const response = await this.#call.response;
     if (response.headers.get("grpc-status")) {
       await skipRest(response);
@@ -136,7 +180,8 @@ export class Attempt<Output extends DescMessage> {
     if (error !== undefined) throw error;
   }
 
-  #timedOut(limitMs: number): FailedAttempt {
+  /** Returns the failure for a wait of this length that has brought no answer. */
+  timedOut(limitMs: number): FailedAttempt {
     const silent = this.#call === undefined ? "the token callback" : this.endpoint;
     const error = new CirrusError("DEADLINE_EXCEEDED", `${silent} did not answer within ${Math.round(limitMs)} ms`);
     return new FailedAttempt(error, this.#call === undefined ? "retry" : this.#adviceWithoutAnswer());
@@ -166,8 +211,8 @@ async function skipRest(response: HttpResponse): Promise<number> {
 }
 
 /** A little shorter than the limit, so that the node's own error arrives before the client stops waiting. gRPC allows 8 digits. */
-function deadlineHeader(limitMs: number): string {
-  return `${Math.min(Math.max(1, Math.round(limitMs - Math.min(limitMs / 10, 50))), 99_999_999)}m`;
+export function nodeTimeoutMs(limitMs: number): number {
+  return Math.min(Math.max(1, Math.round(limitMs - Math.min(limitMs / 10, 50))), 99_999_999);
 }
 
 function describe(cause: unknown): string {

@@ -2,7 +2,7 @@
 import { malformedAnswer } from "../error.js";
 import type { HeaderFields } from "./http.js";
 
-const HEADER_BYTES = 5;
+export const HEADER_BYTES = 5;
 const TRAILERS_FLAG = 0x80;
 /** A call's result alone may take 4 MiB by default, and more if configured. */
 const ANSWER_BYTES_MAX = 64 * 1024 * 1024;

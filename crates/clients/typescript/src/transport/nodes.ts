@@ -1,7 +1,9 @@
 import { base64Encode } from "@bufbuild/protobuf/wire";
 import { createTransport } from "#http";
+import { createPipelining } from "#pipelining";
 import { toBytes } from "../bytes.js";
 import type { CirrusOptions } from "../options.js";
+import type { Pipelining } from "./attempt.js";
 import { RetryBudget } from "./budget.js";
 import type { Transport } from "./http.js";
 import { Liveness } from "./liveness.js";
@@ -13,9 +15,12 @@ export class Nodes {
   readonly retryBudget = new RetryBudget();
   readonly liveness: Liveness;
   readonly post: Transport;
+  /** Missing if each request travels by itself. */
+  readonly pipelining: Pipelining | undefined;
   readonly #options: CirrusOptions;
   readonly #endpoints: string[];
   #index: number;
+  #fixedAuthorization: Promise<string | undefined> | undefined;
 
   constructor(options: CirrusOptions) {
     if (options.endpoints.length === 0) throw new TypeError("endpoints must not be empty");
@@ -25,6 +30,8 @@ export class Nodes {
     if (!(this.timeoutMs > 0 && this.attemptTimeoutMs > 0)) throw new RangeError("a timeout must be above 0");
     this.liveness = new Liveness(this);
     this.post = createTransport(options.fetch);
+    // The caller's own `fetch` may be a mock that expects one request for each method.
+    this.pipelining = options.fetch === undefined ? createPipelining(this) : undefined;
     this.#options = { ...options };
     this.#endpoints = [...new Set(options.endpoints.map(normalize))];
     // Otherwise all clients with the same list would use its first node.
@@ -44,7 +51,13 @@ export class Nodes {
     if (endpoint === this.current) this.#index = (this.#index + 1) % this.#endpoints.length;
   }
 
-  async authorization(): Promise<string | undefined> {
+  /** Returns the header for the next attempt. */
+  authorization(): Promise<string | undefined> {
+    if (typeof this.#options.token === "function") return this.#makeAuthorization();
+    return (this.#fixedAuthorization ??= this.#makeAuthorization());
+  }
+
+  async #makeAuthorization(): Promise<string | undefined> {
     const { token, login } = this.#options;
     if (login !== undefined) return `Basic ${base64Encode(toBytes(`${login.account}:${login.password}`))}`;
     if (token === undefined) return undefined;

@@ -8,12 +8,14 @@ const WINDOW = 1024;
 /** One session. A slow request keeps all later replies of its lane unacknowledged, so a lane whose window is full is passed over. */
 class Lane {
   readonly clientId = crypto.getRandomValues(new Uint8Array(16));
-  /** In ascending order, since a set keeps the order of insertion. */
   readonly waiting = new Set<number>();
   next = 1;
+  /** The oldest sequence that is waiting, or else `next`. */
+  lowest = 1;
 
-  get lowest(): number {
-    return this.waiting.values().next().value ?? this.next;
+  settle(sequence: number): void {
+    this.waiting.delete(sequence);
+    while (this.lowest < this.next && !this.waiting.has(this.lowest)) this.lowest += 1;
   }
 }
 
@@ -38,7 +40,7 @@ export class RequestIds {
       // 0 would mean that the time is not stated.
       sentAtMs: BigInt(Math.max(1, sentAtMs)),
     });
-    return { id, settle: () => lane.waiting.delete(sequence) };
+    return { id, settle: () => lane.settle(sequence) };
   }
 
   /** Corrects the time in all later ids, after a shard has refused the time in one. */

@@ -42,6 +42,17 @@ export class FakeRequest<Input extends DescMessage = DescMessage, Output extends
     return fromBinary(this.method.input, (this.sent.init.body as Uint8Array).subarray(5));
   }
 
+  /** The messages of a body that has several frames. */
+  get messages(): MessageShape<Input>[] {
+    const body = Buffer.from(this.sent.init.body as Uint8Array);
+    const messages = [];
+    for (let start = 0, end; start < body.length; start = end) {
+      end = start + 5 + body.readUInt32BE(start + 1);
+      messages.push(fromBinary(this.method.input, new Uint8Array(body.subarray(start + 5, end))));
+    }
+    return messages;
+  }
+
   get host(): string {
     return new URL(this.sent.url).host;
   }
@@ -103,7 +114,7 @@ export class FakeRequest<Input extends DescMessage = DescMessage, Output extends
   }
 }
 
-interface Sent {
+export interface Sent {
   url: string;
   init: RequestInit;
   resolve(response: Response): void;
@@ -124,12 +135,12 @@ export class FakeNetwork {
       endpoints: ["http://a", "http://b/", "http://c"],
       timeoutMs: PATIENCE_MS,
       attemptTimeoutMs: PATIENCE_MS,
-      fetch: (url, init) => new Promise((resolve, reject) => this.#receive({ url, init, resolve, reject })),
+      fetch: (url, init) => new Promise((resolve, reject) => this.receive({ url, init, resolve, reject })),
       ...options,
     });
   }
 
-  #receive(sent: Sent): void {
+  receive(sent: Sent): void {
     const isQuestion = sent.url.endsWith("/Status");
     (isQuestion ? this.questions : this.sent).push(sent);
     if (isQuestion && this.status !== undefined) new FakeRequest(Cluster.method.status, sent).answer(this.status);

@@ -35,11 +35,12 @@ test("installed from its file into an empty folder", async (context) => {
     await compile(directory, "--strict", "--noEmit", "--target", "es2022", "--module", "nodenext", "calls.ts", "generated-calls.ts");
   });
 
-  await context.test("only Node.js gets node:http, and not the runtimes that imitate it", async () => {
+  await context.test("only Node.js gets node:http and pipelines, and not the runtimes that imitate it", async () => {
     const stdin = { contents: 'export * from "cirrus-db";', resolveDir: directory };
     for (const runtime of ["node", "bun", "deno", "workerd", "edge-light"]) {
       const bundle = await build({ stdin, bundle: true, platform: "node", conditions: [runtime], format: "esm", write: false });
       assert.equal(bundle.outputFiles[0]!.text.includes('from "node:http"'), runtime === "node", runtime);
+      assert.equal(bundle.outputFiles[0]!.text.includes("new Dispatcher"), runtime === "node", runtime);
     }
   });
 

@@ -35,6 +35,18 @@ db.liveCall("bank.transfer", ["ada", "bob"], [5]);
 // @ts-expect-error: the filter is missing.
 db.liveCall("bank.report", "ada");
 
+const [credit] = await db.callMany([
+  { procedure: "bank.credit", keys: "ada", consistency: "stale" },
+  { procedure: "bank.transfer", keys: ["ada", "bob"], args: [5] },
+]);
+credit satisfies PromiseSettledResult<number | bigint>;
+const payments = await db.callMany(["bob", "eve"].map((to) => ({ procedure: "bank.transfer", keys: ["ada", to], args: [5] })));
+payments satisfies PromiseSettledResult<Value>[];
+// @ts-expect-error: the amount is missing.
+await db.callMany([{ procedure: "bank.transfer", keys: ["ada", "bob"] }]);
+// @ts-expect-error: a key is missing.
+await db.callMany([{ procedure: "bank.transfer", keys: "ada", args: [5] }]);
+
 const untyped = new Cirrus({ endpoints: ["http://127.0.0.1:7181"] });
 (await untyped.call("any.name", ["a", "b"], [1, { nested: [null] }], { consistency: "lease" })) satisfies Value;
 untyped.liveCall("any.name", "key") satisfies LiveQuery<Value>;
