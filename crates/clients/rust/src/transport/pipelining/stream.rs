@@ -206,7 +206,7 @@ impl Task {
         };
 
         match status.map(AttemptError::from) {
-            // A node that stops answers every request that it has read, so the others had no effect.
+            // A stopping node answers every request that it has read, so the others had no effect.
             Some(AttemptError::Failed(failure)) if failure.reason == Reason::ShuttingDown => {
                 AttemptError::Failed(failure)
             }
