@@ -39,10 +39,13 @@ export interface CallOptions<Called extends Signature = Signature> extends Reque
   consistency?: (true extends Called["readOnly"] ? Consistency : never) | undefined;
 }
 
+/** Copying this is much cheaper than `create`, which sets each field by reflection. */
+const EMPTY_CALL = create(CallRequestSchema);
+
 export function callRequest(procedure: string, keys: Key | readonly Key[], args: Signature["args"] = []): CallRequest {
   const [key, ...moreKeys] = (typeof keys === "string" || keys instanceof Uint8Array ? [keys] : keys).map(toBytes);
   if (key === undefined) throw new TypeError("a call needs a key");
   const given = [...args];
   while (given.length > 0 && given.at(-1) === undefined) given.pop();
-  return create(CallRequestSchema, { procedure, key, moreKeys, values: given.map(encodeValue), typedResult: true });
+  return { ...EMPTY_CALL, procedure, key, moreKeys, values: given.map(encodeValue), typedResult: true };
 }

@@ -13,11 +13,9 @@ export type Value = null | boolean | number | bigint | string | Uint8Array | Val
 /** Returns the protocol's message for a value. */
 export function encodeValue(value: Value | undefined): LuaValue {
   if (value === null || value === undefined) return create(LuaValueSchema, { kind: { case: "nil", value: {} } });
-  if (typeof value === "boolean") return create(LuaValueSchema, { kind: { case: "boolean", value } });
-  if (typeof value === "number" || typeof value === "bigint") return create(LuaValueSchema, { kind: encodeNumber(value) });
-  if (typeof value === "string" || value instanceof Uint8Array) {
-    return create(LuaValueSchema, { kind: { case: "bytes", value: toBytes(value) } });
-  }
+  if (typeof value === "boolean") return messageOf({ case: "boolean", value });
+  if (typeof value === "number" || typeof value === "bigint") return messageOf(encodeNumber(value));
+  if (typeof value === "string" || value instanceof Uint8Array) return messageOf({ case: "bytes", value: toBytes(value) });
   if (Array.isArray(value)) return create(LuaValueSchema, { kind: { case: "list", value: { values: Array.from(value, encodeValue) } } });
   // A Date or a Map has no properties, and would arrive as an empty table.
   const type = Object.prototype.toString.call(value);
@@ -25,6 +23,11 @@ export function encodeValue(value: Value | undefined): LuaValue {
   const present = Object.entries(value).filter(([, item]) => item !== undefined);
   const entries = present.map(([name, item]) => ({ key: toBytes(name), value: encodeValue(item) }));
   return create(LuaValueSchema, { kind: { case: "map", value: { entries } } });
+}
+
+/** Much cheaper than `create`, which sets each field by reflection. */
+function messageOf(kind: LuaValue["kind"]): LuaValue {
+  return { $typeName: "cirrus.v1.LuaValue", kind };
 }
 
 /** Returns the value in the protocol's message. With `asBytes`, all strings but the names in maps stay bytes. */

@@ -1,6 +1,5 @@
 // Request ids make it safe to send a write again (docs/clients/retries.md).
-import { create } from "@bufbuild/protobuf";
-import { type RequestId, RequestIdSchema } from "../generated/application/cirrus/v1/common_pb.js";
+import type { RequestId } from "../generated/application/cirrus/v1/common_pb.js";
 
 /** How far a lane's sequences may run ahead of its oldest unanswered one: a quarter of the replies that a shard keeps for a session. */
 const WINDOW = 1024;
@@ -33,13 +32,14 @@ export class RequestIds {
     const lane = this.#laneWithRoom();
     const sequence = lane.next++;
     lane.waiting.add(sequence);
-    const id = create(RequestIdSchema, {
+    const id: RequestId = {
+      $typeName: "cirrus.v1.RequestId",
       clientId: lane.clientId,
       sequence: BigInt(sequence),
       acknowledgedBelow: BigInt(lane.lowest),
       // 0 would mean that the time is not stated.
       sentAtMs: BigInt(Math.max(1, sentAtMs)),
-    });
+    };
     return { id, settle: () => lane.settle(sequence) };
   }
 
