@@ -28,7 +28,7 @@ async fn the_page_for_python_runs() -> TestResult {
         .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
     let said = run(&mut command, Duration::from_secs(60)).await?;
     assert!(
-        said.contains("b'user:ada' b'Ada'") && said.contains("ran 8 blocks"),
+        said.contains("b'user:ada' b'Ada'") && said.contains("ran 10 blocks"),
         "{said}"
     );
     Ok(())
