@@ -20,7 +20,7 @@ use futures::future::{BoxFuture, Either};
 use futures::stream::BoxStream;
 use hashbrown::HashMap;
 use http::HeaderValue;
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, Full};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::codec::{DecodeBuf, Decoder};
@@ -34,6 +34,8 @@ use crate::MESSAGE_BYTES_MAX;
 const ADMIN_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Anonymous clients may send a request to `Enroll`.
 const SECURITY_MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// Maximum size of all messages of a pipeline that arrive as one body of gRPC-Web.
+const WEB_PIPELINE_BYTES_MAX: usize = 256 * 1024;
 /// How often a stream of requests checks whether there is room for its next message.
 const ROOM_POLL: Duration = Duration::from_millis(20);
 
@@ -52,7 +54,8 @@ pub(super) enum CallBody {
     Arriving(RequestBody),
     /// From gRPC-Web.
     Whole(Bytes),
-    /// From a client that uses gzip: the messages, without their prefixes.
+    /// The messages, without their prefixes: from a client that uses gzip, or from a pipeline over
+    /// gRPC-Web.
     Decompressed(BoxStream<'static, Result<Bytes, Status>>),
 }
 
@@ -278,8 +281,12 @@ fn decode_large<'a, M: Send + 'static>(
 }
 
 /// Serves `KeyValue.Pipeline`, which has a stream in each direction.
-fn pipeline(call: Call) -> Pending {
+fn pipeline(mut call: Call) -> Pending {
     Box::pin(async move {
+        if let CallBody::Whole(body) = call.body {
+            call.body = split_web_pipeline(&mut call.head, body)?;
+        }
+
         let client = &call.head.client;
         let decoder = RequestDecoder::<v1::PipelineRequest>::TYPED;
         let requests = decode_stream(
@@ -297,6 +304,27 @@ fn pipeline(call: Call) -> Pending {
             .insert(UNORDERED_METADATA, HeaderValue::from_static("1"));
         Ok(answer)
     })
+}
+
+/// Turns the body of a gRPC-Web request into a pipeline's messages.
+fn split_web_pipeline(head: &mut RequestHead, body: Bytes) -> Result<CallBody, Status> {
+    if head.client.caller().end_user().is_some() {
+        return Err(Status::unimplemented(
+            "an end user's pipeline requires gRPC over HTTP/2",
+        ));
+    }
+    Failure::check_size(
+        Reason::ValueTooLarge,
+        "request",
+        body.len(),
+        WEB_PIPELINE_BYTES_MAX,
+    )?;
+
+    // The limit on pipelines bounds these bodies. If they kept their permits, their messages could
+    // wait for each other's room for ever.
+    head.memory = RequestPermit::default();
+    let messages = Streaming::new_request(PassThroughDecoder, Full::new(body), None, None);
+    Ok(CallBody::Decompressed(Box::pin(messages)))
 }
 
 /// Reads a body to its end. It must contain exactly one message.

@@ -37,7 +37,7 @@ pub(super) async fn decompress_and_serve(method: Method, mut call: Call) -> Resu
         CallBody::Whole(body) if method.expected == Expected::One => {
             only_message(Body::new(Full::new(body)), bytes_max).await?
         }
-        // gRPC-Web has no streams of requests, as the method will say.
+        // gRPC-Web has no compressed streams of requests, as the method will say.
         body => return method.serve(Call { body, ..call }).await,
     };
 
