@@ -46,6 +46,7 @@ mod security_records;
 pub mod settings;
 mod shard_map;
 mod slots;
+pub mod small_bytes;
 pub mod sql_tokens;
 pub mod status;
 mod time;

@@ -9,7 +9,7 @@
 use cirrus_proto::json::to_json;
 use cirrus_proto::v1::lua_value::Kind;
 use cirrus_proto::v1::{CallRequest, CallResponse};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Reason, small_bytes};
 
 /// The form in which a client wants a call's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl ResultFormat {
         response.result = match &mut value.kind {
             None | Some(Kind::Nil(_)) => return,
             Some(Kind::Bytes(string)) => std::mem::take(string),
-            Some(Kind::Int64(integer)) => integer.to_string().into(),
+            Some(Kind::Int64(integer)) => small_bytes::decimal(*integer),
             Some(Kind::Double(double)) => double.to_string().into(),
             Some(Kind::Boolean(_) | Kind::List(_) | Kind::Map(_)) => {
                 to_json(value).to_string().into()

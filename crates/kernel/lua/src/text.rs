@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use cirrus_kv::parse_integer;
+use cirrus_proto::small_bytes;
 use mlua::{Lua, Value};
 
 /// Lua numbers are doubles, which represent every whole number up to this one exactly. The same
@@ -15,8 +16,8 @@ pub(crate) const EXACT_INTEGER_MAX: i64 = 1 << 53;
 /// Returns the bytes of a string or number; `None` for any other type.
 pub fn text(lua: &Lua, value: &Value) -> mlua::Result<Option<Bytes>> {
     Ok(match value {
-        Value::String(string) => Some(Bytes::copy_from_slice(&string.as_bytes())),
-        Value::Integer(integer) => Some(Bytes::from(integer.to_string())),
+        Value::String(string) => Some(small_bytes::copy(&string.as_bytes())),
+        Value::Integer(integer) => Some(small_bytes::decimal(*integer)),
         // Write negative zero as 0, not as -0.
         Value::Number(0.0) => Some(Bytes::from_static(b"0")),
         Value::Number(_) => lua

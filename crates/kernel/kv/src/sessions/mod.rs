@@ -82,7 +82,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Caller, Command, Reply, StoredReply, Table};
 use cirrus_proto::v1::RequestId;
-use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_proto::{Failure, Principal, Reason, small_bytes};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -196,7 +196,7 @@ pub fn remember(
 
     let open = transaction.open_sessions();
     let session = found.session(open);
-    let encoded = Bytes::from(reply.encode_to_vec());
+    let encoded = small_bytes::encode(reply);
     let may_be_inline = open.is_some_and(|open| open.small_replies() == SmallReplies::Inline)
         && encoded.len() < large_replies::LARGE_FROM_BYTES
         && session.has_inline_room();

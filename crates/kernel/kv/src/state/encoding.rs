@@ -9,8 +9,8 @@
 //! are at its start.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredValue;
+use cirrus_proto::{Failure, small_bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint};
 use prost::{DecodeError, Message};
 
@@ -28,7 +28,7 @@ pub(crate) fn decode_message<M: Message + Default>(
     M::decode(stored).map_err(|error| Failure::corrupt(format!("cannot decode {what}: {error}")))
 }
 
-/// Encodes a value. Copies it only once, into the buffer that is passed on to the log and the
+/// Encodes a value. Copies a long one only once, into the buffer that is passed on to the log and the
 /// state.
 pub(crate) fn encode_value(value: Value) -> Bytes {
     let Value {
@@ -39,16 +39,14 @@ pub(crate) fn encode_value(value: Value) -> Bytes {
         is_cache_item,
         collection,
     } = value;
-    StoredValue {
+    small_bytes::encode(&StoredValue {
         version,
         expires_at_ms,
         flags,
         is_cache_item,
         value,
         collection,
-    }
-    .encode_to_vec()
-    .into()
+    })
 }
 
 /// Decodes a value. If `stored` is [`Bytes`], this copies nothing, since the value is a slice of

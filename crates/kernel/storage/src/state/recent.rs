@@ -26,6 +26,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{LogId, StoredMembership, Table};
+use cirrus_proto::small_bytes;
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
 use rpds::RedBlackTreeMapSync;
@@ -85,13 +86,12 @@ impl Buffer {
     /// Records a key's newest value, or its deletion if there is none.
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         let Changes { by_key, sorted } = &mut self.changes[table as usize];
-        let change = value.map(Arc::<[u8]>::from);
         self.bytes += value.map_or(0, <[u8]>::len);
 
         // Both maps share one allocation of the key.
         if let Some((shared_key, buffered)) = by_key.get_key_value_mut(key) {
-            let replaced = std::mem::replace(buffered, change);
-            self.bytes -= replaced.map_or(0, |old| old.len());
+            self.bytes -= buffered.as_ref().map_or(0, |old| old.len());
+            overwrite(buffered, value);
             if let Some(sorted) = sorted.get_mut() {
                 sorted.insert_mut(shared_key.clone(), buffered.clone());
             }
@@ -100,6 +100,7 @@ impl Buffer {
 
         self.bytes += ENTRY_BYTES + key.len();
         let shared_key = Arc::<[u8]>::from(key);
+        let change = value.map(Arc::<[u8]>::from);
         if let Some(sorted) = sorted.get_mut() {
             sorted.insert_mut(shared_key.clone(), change.clone());
         }
@@ -120,6 +121,20 @@ impl Buffer {
         sorted.sort_unstable_by_key(|(key, _)| *key);
         sorted
     }
+}
+
+/// Replaces a change. A value that keeps its length, as a counter's mostly does, also keeps its
+/// memory, unless a scan may see that.
+fn overwrite(change: &mut Change, value: Option<&[u8]>) {
+    if let Some(value) = value
+        && let Some(old) = change
+        && old.len() == value.len()
+        && let Some(unshared) = Arc::get_mut(old)
+    {
+        unshared.copy_from_slice(value);
+        return;
+    }
+    *change = value.map(Arc::from);
 }
 
 /// What the buffers held of one table at some moment.
@@ -299,7 +314,7 @@ impl Recent {
         let change = buffers
             .newest_first()
             .find_map(|buffer| buffer.changes[table as usize].by_key.get(key))?;
-        Some(change.as_deref().map(Bytes::copy_from_slice))
+        Some(change.as_deref().map(small_bytes::copy))
     }
 
     /// Returns the memory that the buffers take, in bytes.
