@@ -73,7 +73,7 @@ fn dispatch(
 
         // These succeed unless they raise an error.
         (b"put", [_key, _value, ..]) => {
-            records::put(access, lua, arguments)?;
+            records::put_pair(access, lua, arguments)?;
         }
         (b"putcat", [_key, _value, ..]) => {
             records::put_concatenated(access, lua, arguments)?;
@@ -100,7 +100,7 @@ fn dispatch(
 fn put_all(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Result<(), Raised> {
     for pair in arguments.as_chunks::<2>().0 {
         check_budget(access.budget)?;
-        records::put(access, lua, pair)?;
+        records::put_pair(access, lua, pair)?;
     }
     Ok(())
 }

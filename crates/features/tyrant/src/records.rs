@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use cirrus_kv::Value as Stored;
 use cirrus_lua::extension::{
-    Access, Answer, Operation, Raised, check_budget, expect_text, get, integer, list, one,
-    prefix_end, refused_integer,
+    Access, Answer, Operation, Passed, Raised, check_budget, expect_text, expect_text_at, get,
+    integer, list, one, prefix_end, refused_integer,
 };
 use mlua::{Lua, Value};
 
 use super::expect_number;
 
 pub(super) const OPERATIONS: &[Operation] = &[
-    Operation::global("_get", 1..=1, get),
-    Operation::global("_put", 2..=2, put),
+    Operation::on_stack(None, "_get", 1..=1, get),
+    Operation::on_stack(None, "_put", 2..=2, put),
     Operation::global("_putkeep", 2..=2, put_keep),
     Operation::global("_putcat", 2..=2, put_concatenated),
     Operation::global("_out", 1..=1, out),
@@ -34,9 +34,18 @@ const NO_EXPIRY: u64 = 0;
 const NO_FLAGS: u32 = 0;
 
 /// `_put(k, v)`: stores a value, whether or not the key had one. Returns true.
-pub(super) fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let key = access.key(lua, &arguments[0])?;
-    let value = expect_text(lua, "value", &arguments[1])?;
+fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &Passed) -> Answer {
+    let key = access.first_key(lua, arguments)?;
+    store(access, key, expect_text_at(lua, "value", arguments, 1)?)
+}
+
+/// Like `_put`, for a key and a value from a list.
+pub(super) fn put_pair(access: &mut Access<'_, '_>, lua: &Lua, pair: &[Value]) -> Answer {
+    let key = access.key(lua, &pair[0])?;
+    store(access, key, expect_text(lua, "value", &pair[1])?)
+}
+
+fn store(access: &mut Access<'_, '_>, key: Bytes, value: Bytes) -> Answer {
     access.put(key, value, NO_EXPIRY, NO_FLAGS)?;
     one(Value::Boolean(true))
 }

@@ -4,8 +4,6 @@
 //! its entries never change, nothing is ever invalidated: the next log entry gets a new snapshot.
 
 use std::any::Any;
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::ArcSwap;
@@ -15,6 +13,8 @@ use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::LibraryActivation;
 use cirrus_replication::Shard;
+use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
 use parking_lot::{Mutex, RwLock};
 
 use crate::erasure_times::ErasureTimes;

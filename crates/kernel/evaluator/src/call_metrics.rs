@@ -1,14 +1,16 @@
 //! Records the cost of calls by library and procedure, as metrics.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use cirrus_lua::CallOutcome;
 use cirrus_proto::latency_counts::LatencyCounts;
 use cirrus_proto::v1::{CallRequest, FunctionCount};
 use cirrus_proto::{Failure, Reason};
+use hashbrown::HashMap;
 use metrics::{Counter, Histogram, Unit};
 use parking_lot::Mutex;
 

@@ -99,8 +99,8 @@ pub mod extension {
     pub use crate::api::log::write as write_line;
     pub use crate::api::pure::list;
     pub use crate::api::{
-        Access, Answer, MANY, Operation, PIECE_BYTES, Raised, Run, check_budget, expect_text,
-        flat_pairs, hex_value, in_pieces, one, prefix_end, string,
+        Access, Answer, MANY, Operation, PIECE_BYTES, Raised, Run, RunOnStack, check_budget,
+        expect_text, expect_text_at, flat_pairs, hex_value, in_pieces, one, prefix_end, string,
     };
     pub use crate::compiling::{Levels, Safepoints, bytecode};
     pub use crate::errors::call_memory;
@@ -110,7 +110,7 @@ pub mod extension {
     pub use crate::values::for_handler;
     pub use crate::vm::budget::CpuBudget;
     pub use crate::vm::machine::run_prelude;
-    pub use crate::vm::value_stack::create_string;
+    pub use crate::vm::value_stack::{Passed, create_string};
 }
 
 /// Reads Luau's bytecode.

@@ -571,7 +571,7 @@ fn run_script(
         more_keys: invocation.more_keys,
         arguments: invocation.arguments,
     };
-    let outcome = machine.call(&export.function, &export.environment, parameters, access);
+    let outcome = machine.call(&export, parameters, access);
     // This holds for a call that has failed, too.
     if access.has_exposed_environment {
         libraries[called]

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mlua::{Lua, Value};
+use mlua::Lua;
 
-use crate::text::text;
+use crate::vm::value_stack::Passed;
 
 /// Maximum number of steps to keep for each call.
 const STEPS_MAX: usize = 1000;
@@ -84,11 +84,8 @@ impl Trace {
 }
 
 /// Returns an operation's first argument if it is a string or a number, and otherwise no bytes.
-pub(crate) fn key(lua: &Lua, arguments: &[Value]) -> Bytes {
-    let Some(argument) = arguments.first() else {
-        return Bytes::new();
-    };
-    match text(lua, argument) {
+pub(crate) fn key(lua: &Lua, arguments: &Passed) -> Bytes {
+    match arguments.text(lua, 0) {
         Ok(Some(key)) => key,
         // Tracing must not make a call fail.
         Ok(None) | Err(_) => Bytes::new(),

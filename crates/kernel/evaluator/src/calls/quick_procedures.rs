@@ -1,7 +1,8 @@
 //! Learns which procedures are quick, so that their calls do not have to move to another thread.
 
-use std::collections::HashMap;
 use std::time::Duration;
+
+use hashbrown::HashMap;
 
 /// An executor's call that takes longer is not quick.
 const QUICK: Duration = Duration::from_micros(500);

@@ -25,6 +25,10 @@ impl Governor {
         principal: Principal<'_>,
         request: &CallRequest,
     ) -> Result<(), Failure> {
+        if !self.tracks_any() {
+            return Ok(());
+        }
+
         let now = Instant::now();
         let Ok(procedure) = ProcedureName::parse(&request.procedure) else {
             return Ok(());

@@ -74,12 +74,14 @@ impl Governor {
         }
     }
 
+    /// Whether any library is tracked. If not, all calls without limits may run.
+    #[inline]
+    fn tracks_any(&self) -> bool {
+        self.tracked_count.load(Ordering::Relaxed) > 0
+    }
+
     /// Whether a call to the library might be refused on arrival.
     fn may_refuse(&self, library: &str, now: Instant) -> bool {
-        if self.tracked_count.load(Ordering::Relaxed) == 0 {
-            return false;
-        }
-
         let mut libraries = self.libraries.lock();
         match libraries.get_mut(library) {
             Some(library) => library.refuses_some(now),
@@ -125,7 +127,7 @@ impl Governor {
         now: Instant,
         question: impl FnOnce(&mut Library) -> Result<T, Refusal>,
     ) -> Result<Option<T>, Failure> {
-        if !called.terms.is_limited() && self.tracked_count.load(Ordering::Relaxed) == 0 {
+        if !called.terms.is_limited() && !self.tracks_any() {
             return Ok(None);
         }
 
@@ -168,7 +170,7 @@ impl Governor {
         let is_killed = ended == Ended::Killed;
         let may_suspend = self.settings.suspend_after_kills > 0;
         let must_track = is_killed && may_suspend;
-        if !must_track && self.tracked_count.load(Ordering::Relaxed) == 0 {
+        if !must_track && !self.tracks_any() {
             return;
         }
 

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use mlua::{Lua, Table};
 
-use super::Operation;
+use super::{Operation, registry};
 
 /// Functions that scripts can call in addition to those of this crate.
 pub struct Extension {
@@ -44,6 +44,8 @@ pub trait ExtensionState: Any + Send {
 /// The extensions of one runtime, with their states.
 pub struct ActiveExtensions {
     pub(crate) list: Extensions,
+    /// [All operations](registry::operations), by their positions.
+    pub(super) operations: Vec<&'static Operation>,
     pub(super) states: Vec<Box<dyn ExtensionState>>,
 }
 
@@ -52,7 +54,11 @@ impl ActiveExtensions {
     pub fn new(list: Extensions) -> Self {
         let constructors = list.iter().filter_map(|extension| extension.new_state);
         let states = constructors.map(|new_state| new_state()).collect();
-        ActiveExtensions { list, states }
+        ActiveExtensions {
+            list,
+            operations: registry::operations(list).collect(),
+            states,
+        }
     }
 
     /// Tells all of them that the running call changes a key.

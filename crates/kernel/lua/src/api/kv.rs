@@ -28,11 +28,11 @@ use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Table, Value};
 
 use super::{
-    Access, Answer, ONE_OR_TWO, Operation, Raised, check_budget, expect_text, one, prefix_end,
-    pure, string,
+    Access, Answer, ONE_OR_TWO, Operation, Raised, check_budget, expect_text, expect_text_at, one,
+    prefix_end, pure, string,
 };
 use crate::text::{exact_integer, integer, refused_integer, type_name};
-use crate::vm::value_stack;
+use crate::vm::value_stack::{self, Passed};
 
 /// The version of a key that has no value.
 const NO_VERSION: u64 = 0;
@@ -44,41 +44,17 @@ const NO_EXPIRY: u64 = 0;
 const NO_LIMIT: usize = i32::MAX as usize;
 
 pub(crate) const OPERATIONS: &[Operation] = &[
-    Operation::in_table("kv", "get", 1..=1, get),
-    Operation {
-        table: Some("kv"),
-        name: "put",
-        arguments: 2..=3,
-        returns: ONE_OR_TWO,
-        run: put,
-    },
+    Operation::on_stack(Some("kv"), "get", 1..=1, get),
+    Operation::on_stack(Some("kv"), "put", 2..=3, put).returning(ONE_OR_TWO),
     Operation::in_table("kv", "cas", 3..=4, compare_and_set),
     Operation::in_table("kv", "append", 2..=2, append),
     Operation::in_table("kv", "version", 1..=1, version),
     Operation::in_table("kv", "ttl", 1..=1, ttl),
-    Operation {
-        table: Some("kv"),
-        name: "delete",
-        arguments: 1..=2,
-        returns: ONE_OR_TWO,
-        run: delete,
-    },
-    Operation::in_table("kv", "incr", 1..=3, increment),
-    Operation {
-        table: Some("kv"),
-        name: "scan",
-        arguments: 1..=2,
-        returns: 2,
-        run: scan,
-    },
+    Operation::on_stack(Some("kv"), "delete", 1..=2, delete).returning(ONE_OR_TWO),
+    Operation::on_stack(Some("kv"), "incr", 1..=3, increment),
+    Operation::in_table("kv", "scan", 1..=2, scan).returning(2),
     Operation::in_table("kv", "count", 1..=2, count),
-    Operation {
-        table: Some("kv"),
-        name: "delete_range",
-        arguments: 1..=2,
-        returns: ONE_OR_TWO,
-        run: delete_range,
-    },
+    Operation::in_table("kv", "delete_range", 1..=2, delete_range).returning(ONE_OR_TWO),
     Operation::in_table("kv", "get_many", 1..=1, get_many),
     Operation::in_table("kv", "expire", 2..=3, expire),
     Operation::in_table("kv", "persist", 1..=2, persist),
@@ -86,8 +62,8 @@ pub(crate) const OPERATIONS: &[Operation] = &[
 ];
 
 /// `kv.get(k)`: returns the value of a key, or nil.
-pub fn get(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let key = access.key(lua, &arguments[0])?;
+pub fn get(access: &mut Access<'_, '_>, lua: &Lua, arguments: &Passed) -> Answer {
+    let key = access.first_key(lua, arguments)?;
     one(read_string(access, lua, &key)?)
 }
 
@@ -121,16 +97,16 @@ fn get_many(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answ
 
 /// `kv.put(key, value[, options])`: stores a value unless a condition in the options fails.
 /// Returns whether it did and, on request, the previous value.
-fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let key = access.key(lua, &arguments[0])?;
-    let value = expect_text(lua, "value", &arguments[1])?;
+fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &Passed) -> Answer {
+    let key = access.first_key(lua, arguments)?;
+    let value = expect_text_at(lua, "value", arguments, 1)?;
 
     let mut metadata = Metadata::default();
     let mut if_version = None;
     let mut if_absent = false;
     let mut keep_ttl = false;
     let mut return_previous = false;
-    for (name, option) in options(arguments.get(2))? {
+    for (name, option) in options(Some(&arguments.value(lua, 2)?))? {
         match &*name {
             "if_version" => if_version = Some(whole_number(&name, &option, 0..=i64::MAX)? as u64),
             "if_absent" => if_absent = boolean(&name, &option)?,
@@ -268,10 +244,10 @@ fn change_expiry(
 }
 
 /// `kv.delete(key[, options])`: returns whether the key had a value and, on request, that value.
-fn delete(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let key = access.key(lua, &arguments[0])?;
+fn delete(access: &mut Access<'_, '_>, lua: &Lua, arguments: &Passed) -> Answer {
+    let key = access.first_key(lua, arguments)?;
     let mut return_previous = false;
-    for (name, option) in options(arguments.get(1))? {
+    for (name, option) in options(Some(&arguments.value(lua, 1)?))? {
         match &*name {
             "return_previous" => return_previous = boolean(&name, &option)?,
             _ => return Err(unknown_option(&name)),
@@ -288,11 +264,11 @@ fn delete(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer
 }
 
 /// `kv.incr(key[, delta[, options]])`: adds `delta`, by default 1, and returns the sum.
-fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let key = access.key(lua, &arguments[0])?;
-    let delta = match arguments.get(1) {
-        None | Some(Value::Nil) => 1,
-        Some(value) => integer(value).ok_or_else(|| {
+fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &Passed) -> Answer {
+    let key = access.first_key(lua, arguments)?;
+    let delta = match &arguments.value(lua, 1)? {
+        Value::Nil => 1,
+        value => integer(value).ok_or_else(|| {
             Raised::Misuse(format!(
                 "delta must be a whole number of 64 bits, got {}",
                 refused_integer(value)
@@ -300,7 +276,7 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
         })?,
     };
     let mut ttl_ms = NO_EXPIRY;
-    for (name, option) in options(arguments.get(2))? {
+    for (name, option) in options(Some(&arguments.value(lua, 2)?))? {
         match &*name {
             "ttl_ms" => ttl_ms = whole_number(&name, &option, 1..=i64::MAX)? as u64,
             _ => return Err(unknown_option(&name)),

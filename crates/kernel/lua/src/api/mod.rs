@@ -25,7 +25,7 @@ use cirrus_kv::tables::database_keys::past;
 use cirrus_kv::{Transaction, Value as Stored};
 use cirrus_proto::merge::Direction;
 use cirrus_proto::{Failure, Reason, counted};
-use mlua::{Function, Lua, MultiValue, Table, Value};
+use mlua::{Function, Lua, Table, Value};
 
 use crate::KeyScope;
 use crate::api::extension::{ActiveExtensions, ExtensionState};
@@ -36,7 +36,7 @@ use crate::platform::Platform;
 use crate::text::{text, type_name};
 use crate::trace::{self, StepDescription, Trace};
 use crate::vm::budget::CpuBudget;
-use crate::vm::value_stack;
+use crate::vm::value_stack::{self, Passed};
 
 /// The running call's access to its shard.
 pub struct Access<'a, 'v> {
@@ -253,7 +253,17 @@ impl<'a, 'v> Access<'a, 'v> {
     /// Converts a key argument. Checks that the key is neither empty nor too long, and that the
     /// call may read it.
     pub fn key(&self, lua: &Lua, value: &Value) -> Result<Bytes, Raised> {
-        let key = expect_text(lua, "key", value)?;
+        self.check_key(expect_text(lua, "key", value)?)
+    }
+
+    /// Like [`Self::key`], for an operation's first argument.
+    #[inline]
+    pub fn first_key(&self, lua: &Lua, arguments: &Passed) -> Result<Bytes, Raised> {
+        self.check_key(expect_text_at(lua, "key", arguments, 0)?)
+    }
+
+    #[inline]
+    fn check_key(&self, key: Bytes) -> Result<Bytes, Raised> {
         let limit = self.transaction.limits().key_bytes;
         if key.is_empty() {
             return Err(Failure::new(Reason::KeyEmpty, "key is empty")
@@ -270,26 +280,20 @@ impl<'a, 'v> Access<'a, 'v> {
     /// Runs one operation for the script. The first argument is the operation's index, which the
     /// prelude adds. Returns three values: the error to raise, or nil, and the operation's two
     /// results.
-    pub fn enter(&mut self, lua: &Lua, mut arguments: MultiValue) -> Outcome {
-        let operation = match arguments.pop_front() {
-            Some(Value::Integer(index)) => {
-                registry::operation(self.extensions.list, index as usize)
-            }
-            _ => None,
-        };
-        let Some(operation) = operation else {
+    pub fn enter(&mut self, lua: &Lua, mut arguments: Passed) -> Outcome {
+        let index = arguments.take_index(lua);
+        let Some(&operation) = index.and_then(|index| self.extensions.operations.get(index)) else {
             return Err(mlua::Error::runtime(
                 "no such operation in the Lua runtime; this is a bug in Cirrus, please report it",
             ));
         };
-        let arguments = arguments.make_contiguous();
 
         // If the trace is full, do not spend time on further steps.
         self.trace = self.trace.filter(|trace| !trace.is_full());
         let began = self.trace.map(|_| Instant::now());
-        let outcome = self.run(operation, lua, arguments);
+        let outcome = self.run(operation, lua, &arguments);
         if let (Some(trace), Some(began)) = (self.trace, began) {
-            let description = self.take_step_description(lua, arguments, &outcome);
+            let description = self.take_step_description(lua, &arguments, &outcome);
             trace.record(operation.full_name(), began, description);
         }
 
@@ -303,7 +307,7 @@ impl<'a, 'v> Access<'a, 'v> {
     fn take_step_description(
         &mut self,
         lua: &Lua,
-        arguments: &[Value],
+        arguments: &Passed,
         outcome: &Answer,
     ) -> StepDescription {
         // Some operations, such as those of SQL, describe themselves.
@@ -351,9 +355,12 @@ impl<'a, 'v> Access<'a, 'v> {
         Ok(text)
     }
 
-    fn run(&mut self, operation: &Operation, lua: &Lua, arguments: &[Value]) -> Answer {
-        check_argument_count(&operation.arguments, arguments.len())?;
-        (operation.run)(self, lua, arguments)
+    fn run(&mut self, operation: &Operation, lua: &Lua, arguments: &Passed) -> Answer {
+        check_argument_count(&operation.arguments, arguments.count())?;
+        match operation.body {
+            Body::OnValues(run) => run(self, lua, &arguments.values(lua)?),
+            Body::OnStack(run) => run(self, lua, arguments),
+        }
     }
 }
 
@@ -377,11 +384,20 @@ pub struct Operation {
     /// Number of values that it returns: 1, 2 or [`ONE_OR_TWO`]. 0 marks an operation for
     /// `prelude.luau`, which returns the error to raise, or nil.
     pub(crate) returns: u8,
-    run: Run,
+    body: Body,
+}
+
+#[derive(Clone, Copy)]
+enum Body {
+    OnValues(Run),
+    OnStack(RunOnStack),
 }
 
 /// Runs an operation with its arguments, whose number has been checked.
 pub type Run = fn(&mut Access<'_, '_>, &Lua, &[Value]) -> Answer;
+
+/// Like [`Run`], for the most frequent operations. It saves a handle for each key and value.
+pub type RunOnStack = fn(&mut Access<'_, '_>, &Lua, &Passed) -> Answer;
 
 impl Operation {
     /// Describes a global function with one result.
@@ -395,8 +411,30 @@ impl Operation {
             name,
             arguments,
             returns: 1,
-            run,
+            body: Body::OnValues(run),
         }
+    }
+
+    /// Describes a function with one result, which reads its arguments from the stack. It is global
+    /// without a `table`.
+    pub const fn on_stack(
+        table: Option<&'static str>,
+        name: &'static str,
+        arguments: RangeInclusive<usize>,
+        run: RunOnStack,
+    ) -> Operation {
+        Operation {
+            table,
+            name,
+            arguments,
+            returns: 1,
+            body: Body::OnStack(run),
+        }
+    }
+
+    /// Returns the same function with another number of [results](Self::returns).
+    const fn returning(self, returns: u8) -> Operation {
+        Operation { returns, ..self }
     }
 
     /// Describes a function in a global table, with one result.
@@ -424,7 +462,7 @@ impl Operation {
             name,
             arguments,
             returns,
-            run,
+            body: Body::OnValues(run),
         }
     }
 
@@ -499,12 +537,26 @@ pub fn argument_count(expected: &RangeInclusive<usize>) -> String {
 
 /// Returns the bytes of a string or number argument.
 pub fn expect_text(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised> {
-    text(lua, value)?.ok_or_else(|| {
-        Raised::Misuse(format!(
-            "{name} must be a string or a number, got {}",
-            type_name(value)
-        ))
-    })
+    text(lua, value)?.ok_or_else(|| not_text(name, value))
+}
+
+/// Like [`expect_text`], for the argument at a position, counted from 0.
+#[inline]
+pub fn expect_text_at(
+    lua: &Lua,
+    name: &str,
+    arguments: &Passed,
+    position: usize,
+) -> Result<Bytes, Raised> {
+    match arguments.text(lua, position)? {
+        Some(bytes) => Ok(bytes),
+        None => Err(not_text(name, &arguments.value(lua, position)?)),
+    }
+}
+
+fn not_text(name: &str, value: &Value) -> Raised {
+    let got = type_name(value);
+    Raised::Misuse(format!("{name} must be a string or a number, got {got}"))
 }
 
 /// Creates a Lua string.

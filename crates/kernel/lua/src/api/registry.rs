@@ -15,16 +15,11 @@ const OWN_GROUPS: &[&[Operation]] = &[
     caller::OPERATIONS,
 ];
 
-/// Returns the lists of operations: this crate's, and then those of the extensions.
-#[inline]
-fn groups(extensions: &[&Extension]) -> impl Iterator<Item = &'static [Operation]> {
-    let added = extensions.iter().flat_map(|extension| extension.operations);
-    OWN_GROUPS.iter().chain(added).copied()
-}
-
-/// Returns all operations. The Lua functions refer to operations by their positions in this list.
+/// Returns this crate's operations, and then those of the extensions. The Lua functions refer to
+/// operations by their positions in this list.
 pub(crate) fn operations(extensions: &[&Extension]) -> impl Iterator<Item = &'static Operation> {
-    groups(extensions).flatten()
+    let added = extensions.iter().flat_map(|extension| extension.operations);
+    OWN_GROUPS.iter().chain(added).copied().flatten()
 }
 
 /// Returns the functions that scripts can call and that check their number of arguments. Each comes
@@ -43,17 +38,6 @@ pub fn signatures(
         .map(|(name, arguments)| (None, *name, arguments.clone()));
 
     public.chain(pure).chain(scripted)
-}
-
-/// Returns the operation at this position in [`operations`].
-pub(super) fn operation(extensions: &[&Extension], mut index: usize) -> Option<&'static Operation> {
-    for group in groups(extensions) {
-        match group.get(index) {
-            Some(operation) => return Some(operation),
-            None => index = index.checked_sub(group.len())?,
-        }
-    }
-    None
 }
 
 /// Returns all functions that do not access keys.

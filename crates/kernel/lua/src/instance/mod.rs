@@ -17,9 +17,8 @@
 mod body;
 mod escape_analysis;
 
-use std::collections::{HashMap, HashSet};
-
 use cirrus_proto::limits::Limits;
+use hashbrown::{HashMap, HashSet};
 use mlua::{Function, Table, Value};
 
 pub use self::escape_analysis::Source;
@@ -77,6 +76,8 @@ pub(crate) struct Export {
     pub(crate) environment: Table,
     /// The instance's size, in bytes.
     pub(crate) instance_bytes: usize,
+    /// False if it is known that the library has neither `_begin` nor `_end`.
+    pub(crate) may_have_hooks: bool,
 }
 
 impl Instance {
@@ -127,6 +128,7 @@ impl Instance {
             function,
             environment: library.environment.clone(),
             instance_bytes: self.bytes,
+            may_have_hooks: true,
         }))
     }
 
@@ -148,7 +150,7 @@ impl Instance {
         if !self.is_repeatable || self.bytes > bytes_max {
             return Ok(None);
         }
-        let Some(export) = self.export(name)? else {
+        let Some(mut export) = self.export(name)? else {
             return Ok(None);
         };
 
@@ -168,6 +170,7 @@ impl Instance {
             }
         }
         let mut entries = Vec::from(machine.hooks(&export.environment)?);
+        export.may_have_hooks = entries.iter().any(Value::is_function);
         entries.push(Value::Function(export.function.clone()));
 
         // Like compiling, the analysis is not part of the call that happens to come first.

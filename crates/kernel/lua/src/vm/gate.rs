@@ -5,9 +5,10 @@ use std::ptr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicPtr};
 
-use mlua::{Lua, MultiValue};
+use mlua::Lua;
 
 use crate::api::{Access, Outcome, raise_text};
+use crate::vm::value_stack::Passed;
 
 /// The error of the API's functions while no procedure is running.
 pub(super) const UNAVAILABLE: &str = "keys are not available while the library loads; move this \
@@ -51,7 +52,7 @@ impl Gate {
     }
 
     /// Runs an operation with the access that is lent: see [`Access::enter`].
-    pub(super) fn enter(&self, lua: &Lua, arguments: MultiValue) -> Outcome {
+    pub(super) fn enter(&self, lua: &Lua, arguments: Passed) -> Outcome {
         let access = self.access.load(Relaxed).cast::<Access<'_, '_>>();
         if access.is_null() {
             return raise_text(lua, UNAVAILABLE);

@@ -29,6 +29,7 @@ use crate::api::pure::Context;
 use crate::api::registry::operations;
 use crate::api::{Access, INTERNAL, define, pure};
 use crate::errors::{OUT_OF_MEMORY, PRELUDE, ScriptError, library_invalid, returned_nothing};
+use crate::instance::Export;
 use crate::invocation::Arguments;
 use crate::library::{LibrarySource, compile};
 use crate::modules::{from_top, locate};
@@ -40,7 +41,7 @@ use crate::vm::gate::{Gate, UNAVAILABLE};
 use crate::vm::heap::Heap;
 use crate::vm::inputs::Inputs;
 use crate::vm::requirable::{LoadedLibraries, Requirable};
-use crate::vm::value_stack::{self, Builder};
+use crate::vm::value_stack::{self, Builder, Passed};
 use crate::vm::{interrupt, raised};
 
 /// Once the garbage collector is on, it starts a cycle whenever the heap has grown to this
@@ -228,7 +229,7 @@ impl VirtualMachine {
         let gate = Arc::new(Gate::default());
         let enter = lua.create_function({
             let gate = Arc::clone(&gate);
-            move |lua, arguments: MultiValue| gate.enter(lua, arguments)
+            move |lua, arguments: Passed| gate.enter(lua, arguments)
         })?;
         let gate_table = lua.create_table_from([("enter", &enter)])?;
 
@@ -511,23 +512,41 @@ impl VirtualMachine {
     /// Tyrant's hooks: `_begin` before the function and, unless it fails, `_end` after it.
     pub(crate) fn call(
         &self,
-        function: &Function,
-        environment: &Table,
+        export: &Export,
         parameters: Parameters<'_>,
         access: &mut Access<'_, '_>,
     ) -> mlua::Result<MultiValue> {
-        access.set_environment(environment.clone());
-        let outcome = self.gate.lend(access, || {
-            call_if_defined(environment, &self.names.begin)?;
-            let results =
-                value_stack::call(function, |builder| parameters.push(&self.context, builder))?;
-            call_if_defined(environment, &self.names.end)?;
-            Ok(results)
-        });
-        outcome.or_else(|error| {
-            let error = self.unmask_memory_error(error)?;
-            Err(raised::with_contents(&self.lua, error))
-        })
+        access.set_environment(export.environment.clone());
+        self.call_with_hooks(export, parameters, access)
+            .or_else(|error| {
+                let error = self.unmask_memory_error(error)?;
+                Err(raised::with_contents(&self.lua, error))
+            })
+    }
+
+    #[inline]
+    fn call_with_hooks(
+        &self,
+        export: &Export,
+        parameters: Parameters<'_>,
+        access: &mut Access<'_, '_>,
+    ) -> mlua::Result<MultiValue> {
+        let results = self.gate.lend(access, || {
+            if export.may_have_hooks {
+                call_if_defined(&export.environment, &self.names.begin)?;
+            }
+            value_stack::call(&export.function, |builder| {
+                parameters.push(&self.context, builder)
+            })
+        })?;
+
+        // Code that has got hold of the environment may have defined the hook.
+        if export.may_have_hooks || access.has_exposed_environment {
+            self.gate.lend(access, || {
+                call_if_defined(&export.environment, &self.names.end)
+            })?;
+        }
+        Ok(results)
     }
 
     /// mlua's handler of errors needs memory for a traceback. If the heap is too full for that,

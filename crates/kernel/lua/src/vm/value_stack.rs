@@ -17,6 +17,8 @@
 //! that mlua hides from its documentation, so review it after each update of mlua.
 #![allow(unsafe_code)]
 
+mod passed;
+
 use std::ffi::{c_int, c_void};
 use std::marker::PhantomData;
 use std::{ptr, slice};
@@ -26,6 +28,7 @@ use mlua::{
     FromLua, Function, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value, ffi,
 };
 
+pub use self::passed::Passed;
 use crate::api::pure::Returned;
 use crate::errors::OUT_OF_MEMORY;
 use crate::text::{EXACT_INTEGER_MAX, type_name};
@@ -205,6 +208,25 @@ impl<'l> Stack<'l> {
         unsafe { self.raw.push(handle) }?;
         self.top += 1;
         Ok(Slot(self.top))
+    }
+
+    /// Hands a value of the running function over to mlua. It may be below `base`.
+    #[inline]
+    fn copy_to_handle(&mut self, index: c_int) -> mlua::Result<Value> {
+        assert!(0 < index && index <= self.top);
+        // SAFETY: there is room, and the index is valid.
+        self.push_with(|state| unsafe { ffi::lua_pushvalue(state, index) });
+        self.pop()
+    }
+
+    #[inline]
+    fn pop<T: FromLua>(&mut self) -> mlua::Result<T> {
+        assert!(self.base < self.top);
+        self.reserve();
+        // SAFETY: the value is ours, and there is room. After an error, it is still on the stack.
+        let value = unsafe { self.raw.pop() }?;
+        self.top -= 1;
+        Ok(value)
     }
 
     /// Pops all values above the index `top`.
@@ -413,12 +435,7 @@ impl Builder<'_> {
     /// Pops a value, and hands it over to mlua, which cannot tell an `integer` from a number.
     #[inline]
     pub(crate) fn pop<T: FromLua>(&mut self) -> mlua::Result<T> {
-        assert!(self.0.base < self.0.top);
-        self.0.reserve();
-        // SAFETY: the value is ours, and there is room. After an error, it is still on the stack.
-        let value = unsafe { self.0.raw.pop() }?;
-        self.0.top -= 1;
-        Ok(value)
+        self.0.pop()
     }
 
     /// Pops a value that may be an `integer`.
@@ -580,7 +597,7 @@ impl<'s, 'l> Reader<'s, 'l> {
         }
     }
 
-    /// Returns a value that this reader has pushed.
+    /// Returns a value that this reader has pushed, or an argument of the running function.
     #[inline(always)]
     fn item(&self, index: c_int) -> Item<'s> {
         let state = self.0.state;

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_lua::Frame;
-use cirrus_lua::extension::{run_prelude, type_name};
+use cirrus_lua::extension::{Passed, run_prelude, type_name};
 use cirrus_lua::sandbox::{
     Layout, LoadedLibraries, LuaErrorKind, Platform, Requirable, VirtualMachine, classify,
     current_stack, describe,
 };
 use cirrus_lua_extensions::EXTENSIONS;
 use cirrus_proto::limits::Limits;
-use mlua::{Function, LuaString, MultiValue, Scope, Table, Value};
+use mlua::{Function, LuaString, Scope, Table, Value};
 use natives::{Typing, difference_for_lua};
 
 use super::report::{TestCall, TestFailure, TestReport};
@@ -191,7 +191,7 @@ impl<'a> Harness<'a> {
 
     /// Lets the file use the procedures' API, such as `kv.get`, outside calls.
     fn open_api<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) -> mlua::Result<()> {
-        let enter = scope.create_function(move |lua, arguments: MultiValue| {
+        let enter = scope.create_function(move |lua, arguments: Passed| {
             let file = self.file.name;
             self.shards()?
                 .operate(lua, arguments, &self.machine, file, &self.environment)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use cirrus_kv::timers::Timer;
 use cirrus_kv::{MemoryShard, Savepoint, Transaction, users};
-use cirrus_lua::extension::{Access, CpuBudget, check_budget};
+use cirrus_lua::extension::{Access, CpuBudget, Passed, check_budget};
 use cirrus_lua::sandbox::{ActiveExtensions, CallLog, Outcome, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
     AnyKey, Arguments, CallResult, Invocation, KeyScope, Runtime, SqlDatabases, SqlStore, Step,
@@ -21,7 +21,7 @@ use cirrus_proto::routing::shard_of_key;
 use cirrus_proto::v1::{CallRequest, TimerId, Trigger};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_timer_engine::{self as timers, DueScan, Holds};
-use mlua::{Lua, MultiValue, Table as LuaTable, Value};
+use mlua::{Lua, Table as LuaTable, Value};
 
 use super::TestSettings;
 use super::handlers::LinkedHandlers;
@@ -179,7 +179,7 @@ impl<'a> Shards<'a> {
     pub(super) fn operate(
         &mut self,
         lua: &Lua,
-        arguments: MultiValue,
+        arguments: Passed,
         machine: &VirtualMachine,
         file: &str,
         environment: &LuaTable,
