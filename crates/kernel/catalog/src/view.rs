@@ -136,7 +136,8 @@ impl CatalogHandle {
         let Some(index) = describe(command).properties().catalog_index else {
             return Ok(());
         };
-        self.applied(index, deadline).await
+        // Boxed, since every command's future would otherwise grow by 2 KB.
+        Box::pin(self.applied(index, deadline)).await
     }
 
     /// Like [`CatalogHandle::entry_applied`], but for an index.

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::authentication::Authenticated;
 use crate::memory::answers::Origin;
 use crate::memory::requests::RequestPermit;
+use crate::operations::Method;
 use crate::redaction::Audience;
 use crate::trace::TraceParent;
 
@@ -104,6 +105,30 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
+    /// Returns the context of a request that has arrived at `started`.
+    #[inline]
+    pub(crate) fn new(
+        head: RequestHead,
+        method: &Method,
+        started: Instant,
+        deadlines: &Deadlines,
+    ) -> RequestContext {
+        RequestContext {
+            protocol: head.protocol,
+            method: method.metrics.name(),
+            caller: head.client.caller,
+            tenant: head.client.tenant,
+            audience: head.client.audience,
+            started,
+            deadline: deadlines.deadline(started, head.timeout),
+            has_stated_deadline: head.timeout.is_some(),
+            is_forwarded: head.is_forwarded,
+            origin: head.origin,
+            holds_permit: true,
+            memory: head.memory,
+        }
+    }
+
     /// Returns the context of work that outlives this request and its connection, and that runs
     /// with the rights of `caller`.
     #[must_use]

@@ -1,5 +1,6 @@
 //! The steps that all requests have in common.
 
+use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -317,93 +318,96 @@ impl Gateway {
     /// # Errors
     /// TOO_MANY_REQUESTS, SHARE_EXCEEDED, UNAUTHENTICATED, PERMISSION_DENIED, and those of the
     /// operation.
-    pub async fn serve<O: Operation>(
+    pub fn serve<O: Operation>(
         &self,
         head: RequestHead,
         operation: O,
-    ) -> Result<Routed<O::Response>, Failure> {
+    ) -> impl Future<Output = Result<Routed<O::Response>, Failure>> + Send {
+        Gateway::serve_through(self, head, operation)
+    }
+
+    /// Like [`Self::serve`], with a future that owns its way to the gateway.
+    ///
+    /// An `async fn` would keep room for the head and the request in addition to what they become.
+    /// With hundreds of requests in flight, that decides whether they fit the processor's cache.
+    pub(crate) fn serve_through<O: Operation>(
+        gateway: impl Deref<Target = Gateway> + Send,
+        mut head: RequestHead,
+        operation: O,
+    ) -> impl Future<Output = Result<Routed<O::Response>, Failure>> + Send {
         let method = operation.method();
-        let RequestHead {
-            protocol,
-            client,
-            timeout,
-            is_forwarded,
-            origin,
-            trace,
-            memory,
-            is_parsing_counted: _,
-        } = head;
-
         let observation = method.metrics.begin();
-        let parent = trace.or_else(|| operation.trace_parent());
+        let parent = head.trace.take().or_else(|| operation.trace_parent());
         let span = trace::span(method.metrics.name(), parent);
-        let context = RequestContext {
-            protocol,
-            method: method.metrics.name(),
-            caller: client.caller,
-            tenant: client.tenant,
-            audience: client.audience,
-            started: observation.started(),
-            deadline: self.deadlines.deadline(observation.started(), timeout),
-            has_stated_deadline: timeout.is_some(),
-            is_forwarded,
-            origin,
-            holds_permit: true,
-            memory,
-        };
+        let context = RequestContext::new(head, method, observation.started(), &gateway.deadlines);
+        let mut operation = Some(operation);
 
-        // Pinned, since `instrument` would otherwise copy the whole future.
-        let running = pin!(async {
-            let _permit = self.capacity.requests.try_acquire(context.tenant)?;
-            if self.drain.has_reached(Phase::Stopped) {
-                return Err(drain::refusal());
+        async move {
+            let outcome = {
+                // Pinned, since `instrument` would otherwise copy the whole future.
+                let running = pin!(gateway.admit_and_run(method, &context, &mut operation));
+                running.instrument(span.clone()).await
+            };
+
+            // A client that ignores the retry delay must not keep the node busy with refusing it.
+            if matches!(&outcome, Err(failure) if failure.reason == Reason::ShareExceeded) {
+                Box::pin(tokio::time::sleep_until(context.started + REFUSAL_DELAY)).await;
             }
 
-            // The rights to data depend on what the request names, so its operation checks them.
-            let mut pending = None;
-            if !matches!(method.need, Need::Data) {
+            trace::record(&span, &outcome);
+            if O::IS_COUNTED_AT_END && outcome.is_ok() {
+                // A finite stream has only begun. It is counted when it ends.
+                observation.discard();
+            } else {
+                observation.answer(&outcome);
+            }
+
+            if context.audience != Audience::Trusted {
+                return redaction::outcome::<O>(outcome, context.audience);
+            }
+            outcome
+        }
+    }
+
+    /// Takes the operation once it is admitted, and runs it.
+    async fn admit_and_run<O: Operation>(
+        &self,
+        method: &'static Method,
+        context: &RequestContext,
+        operation: &mut Option<O>,
+    ) -> Result<Routed<O::Response>, Failure> {
+        let _permit = self.capacity.requests.try_acquire(context.tenant)?;
+        if self.drain.has_reached(Phase::Stopped) {
+            return Err(drain::refusal());
+        }
+
+        // The rights to data depend on what the request names, so its operation checks them.
+        let mut pending = None;
+        if !matches!(method.need, Need::Data) {
+            let checking =
                 self.authorizer
-                    .check_method(&context.caller, context.method, method.need)
-                    .await?;
-                pending = PendingOutcome::of_method(self.evaluators(), &context, method.need);
-            }
-
-            let outcome = operation.run(self, &context).await;
-            if let Some(pending) = &mut pending {
-                pending.end(outcome.as_ref().err());
-            }
-            let mut routed = outcome?;
-            if let Some(pending) = pending {
-                routed.value = O::audit_stream(routed.value, pending);
-            }
-
-            // A client that does not read its answers must not make more of them pile up.
-            if let Some(origin) = &context.origin
-                && let Some(failure) = origin.answers.dropped(|| O::answer_bytes(&routed.value))
-            {
-                return Err(failure);
-            }
-            Ok(routed)
-        });
-        let outcome = running.instrument(span.clone()).await;
-
-        // A client that ignores the retry delay must not keep the node busy with refusing it.
-        if matches!(&outcome, Err(failure) if failure.reason == Reason::ShareExceeded) {
-            Box::pin(tokio::time::sleep_until(context.started + REFUSAL_DELAY)).await;
+                    .check_method(&context.caller, context.method, method.need);
+            Box::pin(checking).await?;
+            pending = PendingOutcome::of_method(self.evaluators(), context, method.need);
         }
 
-        trace::record(&span, &outcome);
-        if O::IS_COUNTED_AT_END && outcome.is_ok() {
-            // A finite stream has only begun. It is counted when it ends.
-            observation.discard();
-        } else {
-            observation.answer(&outcome);
+        let operation = operation.take().expect("an operation runs once");
+        let outcome = operation.run(self, context).await;
+        if let Some(pending) = &mut pending {
+            pending.end(outcome.as_ref().err());
+        }
+        let mut routed = outcome?;
+        if let Some(pending) = pending {
+            routed.value = O::audit_stream(routed.value, pending);
         }
 
-        if context.audience != Audience::Trusted {
-            return redaction::outcome::<O>(outcome, context.audience);
+        // A client that does not read its answers must not make more of them pile up.
+        if let Some(origin) = &context.origin
+            && let Some(failure) = origin.answers.dropped(|| O::answer_bytes(&routed.value))
+        {
+            return Err(failure);
         }
-        outcome
+        Ok(routed)
     }
 
     /// Converts an answer to a protocol's own format, in which it takes about `bytes` bytes. A

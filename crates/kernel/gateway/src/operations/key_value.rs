@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cirrus_proto::internal::v1::{ChangeItem, ItemOutcome};
 use cirrus_proto::{Failure, Rpc as _, v1};
 use cirrus_routing::Routed;
+use futures::FutureExt as _;
 use prost::Message as _;
 
 use super::{Method, Operation};
@@ -45,9 +46,8 @@ macro_rules! commands {
                     gateway: &'a Gateway,
                     context: &'a RequestContext,
                 ) -> impl Future<Output = Result<Routed<$response>, Failure>> + Send {
-                    // An `async fn` would keep room for the request twice.
-                    let request = self;
-                    async move { gateway.shards.command(context, request.into()).await?.typed() }
+                    // An `async fn` would keep room for the request.
+                    gateway.shards.command(context, self.into()).map(|executed| executed?.typed())
                 }
             }
         )*

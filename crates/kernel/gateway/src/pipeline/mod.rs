@@ -7,6 +7,7 @@
 
 mod answered;
 mod barriers;
+mod in_flight;
 mod lane;
 mod relay;
 mod stream;

@@ -34,10 +34,11 @@ use tokio::time::{Instant, Sleep};
 
 use self::reading::Queued;
 use super::barriers::Barriers;
+use super::in_flight::InFlight;
 use super::lane::{Access, Lane, Runner, Step};
 use super::relay::Relay;
 use super::translate::{Arrival, METRICS, Operation, response_of_failure};
-use super::unordered::{Served, UnorderedRequest, UnorderedRequests};
+use super::unordered::{Served, UnorderedRequest};
 use crate::memory::requests::{Decoded, RequestPermit};
 use crate::observation::OK;
 use crate::streams::Messages;
@@ -155,7 +156,7 @@ pub(super) struct OpenPipeline<S, R, F> {
     /// Nothing more is read until this request has had its turn.
     queued: Option<Box<Queued>>,
     running: FuturesUnordered<F>,
-    unordered: UnorderedRequests,
+    unordered: InFlight,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
     lanes: Vec<Lane<Pending>>,
     /// The requests with keys of several shards, and those that wait behind them before they enter
@@ -217,7 +218,7 @@ where
             closed: None,
             queued: None,
             running: FuturesUnordered::new(),
-            unordered: UnorderedRequests::default(),
+            unordered: InFlight::default(),
             lanes: Vec::new(),
             barriers: Barriers::default(),
             relays: HashMap::new(),

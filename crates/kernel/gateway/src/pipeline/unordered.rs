@@ -2,21 +2,17 @@
 //! be slow. The pipeline goes on without waiting for them.
 //!
 //! The gateway serves each like a request that has arrived by itself, with the same rights, limits,
-//! forwarding and errors. Each runs in a task, since a stream is not polled while its client does
-//! not read. The request would then keep its permits, and its answer would wait uncounted.
+//! forwarding and errors.
 
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use cirrus_proto::v1::PipelineResponse;
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::{Failure, Rpc};
 use cirrus_routing::Routed;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use tokio::task::JoinSet;
 
 use super::translate::response_of_failure;
 use crate::context::RequestHead;
@@ -91,9 +87,7 @@ impl UnorderedServer {
             }
             Request::Batch(batch) => self.serve_operation(head, batch, Response::Batch),
             Request::Transact(transact) => self.serve_operation(head, transact, Response::Transact),
-            Request::Call(call) => {
-                self.serve_operation(head, call, |response| Response::Call(Box::new(response)))
-            }
+            Request::Call(call) => self.serve_operation(head, call, Response::Call),
             Request::SqlExecute(sql) => self.serve_registered(head, sql, Response::SqlExecute),
             Request::SqlQuery(sql) => self.serve_registered(head, sql, Response::SqlQuery),
         }
@@ -107,10 +101,10 @@ impl UnorderedServer {
     ) -> BoxFuture<'static, Served> {
         let gateway = self.gateway.clone();
         let origin = head.origin.clone();
-        Box::pin(async move {
-            let outcome = gateway.serve(head, operation).await;
-            Served::new(outcome.map(|routed| routed.map(wrap)), origin)
-        })
+        let serving = Gateway::serve_through(gateway, head, operation);
+        Box::pin(
+            serving.map(move |outcome| Served::new(outcome.map(|routed| routed.map(wrap)), origin)),
+        )
     }
 
     fn serve_registered<R: Rpc>(
@@ -125,76 +119,5 @@ impl UnorderedServer {
             let outcome = gateway.call_routed(head, request).await;
             Served::new(outcome.map(|routed| routed.map(wrap)), origin)
         })
-    }
-}
-
-/// A pipeline's unordered requests, from their start until the stream takes their answers. Dropping
-/// this cancels them.
-#[derive(Default)]
-pub(super) struct UnorderedRequests {
-    tasks: JoinSet<Finished>,
-    request_bytes: usize,
-}
-
-struct Finished {
-    id: u64,
-    request_bytes: usize,
-    served: Served,
-}
-
-impl UnorderedRequests {
-    /// Starts the request with the client's `id`.
-    pub(super) fn start(
-        &mut self,
-        id: u64,
-        request_bytes: usize,
-        mut serving: BoxFuture<'static, Served>,
-    ) {
-        // With this first poll, the request takes its caller's share of this node, or queues for
-        // it, before the next one is read. So the pipeline sees when to stop reading.
-        let served_at_once = serving.as_mut().now_or_never();
-
-        self.request_bytes += request_bytes;
-        self.tasks.spawn(async move {
-            let served = match served_at_once {
-                Some(served) => served,
-                None => serving.await,
-            };
-            Finished {
-                id,
-                request_bytes,
-                served,
-            }
-        });
-    }
-
-    /// Waits for the next answer, forever if there is no request. Fails if a request has panicked,
-    /// which must end the stream, since that request gets no answer.
-    pub(super) fn poll_answer(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<PipelineResponse, Failure>> {
-        // Polling takes a lock, which a stream with only requests for keys should not pay for.
-        if self.tasks.is_empty() {
-            return Poll::Pending;
-        }
-        let joined = ready!(self.tasks.poll_join_next(context));
-        let finished = joined.expect("invariant: the set has a task")?;
-
-        self.request_bytes -= finished.request_bytes;
-        Poll::Ready(Ok(PipelineResponse {
-            id: finished.id,
-            response: Some(finished.served.response),
-            leader_address: finished.served.leader_address,
-        }))
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.tasks.len()
-    }
-
-    /// Returns the total size of the requests, as they were encoded.
-    pub(super) fn request_bytes(&self) -> usize {
-        self.request_bytes
     }
 }
