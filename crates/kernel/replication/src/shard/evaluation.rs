@@ -4,9 +4,10 @@
 //! thread, since moving a batch to another thread costs more than evaluating most commands. But the
 //! executor's thread belongs to the runtime, whose threads also carry heartbeats and must not wait
 //! for users' code. A batch with a command that may run long is therefore evaluated on the shard's
-//! own thread: it moves there with everything that evaluation needs, and returns afterwards. If a
-//! command turns out to be slow on the executor's thread, it is stopped and evaluated again on the
-//! shard's thread. `command_view` says what happens if it needs the disk, which may hang.
+//! own thread: it moves there with everything that evaluation needs, and returns afterwards. So
+//! does a batch of many calls, which then uses a second processor. If a command turns out to be
+//! slow on the executor's thread, it is stopped and evaluated again on the shard's thread.
+//! `command_view` says what happens if it needs the disk, which may hang.
 //!
 //! If a command panics, its client gets a final error, so that the command is not sent again to the
 //! next leader. The evaluator is dropped, and the next batch gets a new one. If the evaluator

@@ -12,7 +12,7 @@ use crate::shard::mailbox::Envelope;
 use crate::shard::term::Leadership;
 
 /// Maximum number of commands in one proposal.
-pub(super) const BATCH_COMMANDS_MAX: usize = 512;
+const BATCH_COMMANDS_MAX: usize = 512;
 /// A batch takes no further command once its effects have reached this size, in bytes.
 const BATCH_BYTES_TARGET: usize = 1024 * 1024;
 

@@ -21,6 +21,7 @@
 
 mod batch;
 mod run;
+mod thread_choice;
 
 use std::any::Any;
 use std::cell::Cell;
@@ -44,8 +45,8 @@ use cirrus_storage::ShardState;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use self::batch::BATCH_COMMANDS_MAX;
 use self::run::run_command;
+use self::thread_choice::thread_for;
 use crate::health::clock::ShardClock;
 use crate::shard::batch_time::BatchTime;
 use crate::shard::command_view::{CommandView, Obstacle};
@@ -240,13 +241,7 @@ impl Batcher {
             if was_requested {
                 return ThreadKind::Own;
             }
-
-            let mut upcoming = scheduler.upcoming().take(BATCH_COMMANDS_MAX);
-            if upcoming.any(|command| evaluator.may_run_long(command)) {
-                ThreadKind::Own
-            } else {
-                ThreadKind::Shared
-            }
+            thread_for(&**evaluator, scheduler)
         });
 
         chosen.map_err(|panic| {
