@@ -3,6 +3,7 @@
 pub(crate) mod bounds;
 pub(crate) mod deferral;
 pub mod effect;
+mod emptied_ranges;
 pub(crate) mod encoding;
 pub(crate) mod expiry;
 pub(crate) mod head;

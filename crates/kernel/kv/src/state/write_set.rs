@@ -6,7 +6,7 @@
 //! savepoint may need the older one. In that case, the new write is appended, and points to the one
 //! that it supersedes. A rollback can therefore just truncate the list.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::merge::{Direction, scan_merged};
 
 use crate::state::bounds::check_write_set;
+use crate::state::emptied_ranges::EmptiedRanges;
 use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::tables::tag_keys::is_tag_entry;
 use crate::{View, ViewError, Visit, effect};
@@ -33,6 +34,8 @@ pub(crate) struct WriteSet {
     /// Writes before this position must not be replaced, since a rollback to the latest savepoint
     /// needs them.
     protected: Cell<usize>,
+    /// Kept true by each write and rollback.
+    pub(super) emptied: RefCell<EmptiedRanges>,
 }
 
 /// One write to one key.
@@ -100,6 +103,10 @@ impl WriteSet {
         value: Option<Bytes>,
         limit_bytes: usize,
     ) -> Result<(), Failure> {
+        if table == Table::Data && value.is_some() {
+            self.emptied.get_mut().note_stored(&key);
+        }
+
         let previous = self.find(table, &key);
         if let Some(position) = previous
             && position >= self.protected.get()
@@ -162,6 +169,10 @@ impl WriteSet {
 
     /// Undoes the writes after a savepoint.
     pub(crate) fn truncate(&mut self, savepoint: usize) {
+        if savepoint < self.writes.len() {
+            self.emptied.get_mut().clear();
+        }
+
         let was_indexed = self.is_indexed();
         while self.writes.len() > savepoint
             && let Some(undone) = self.writes.pop()
@@ -225,11 +236,15 @@ impl WriteSet {
 
     /// Returns the newest write of each key.
     pub(crate) fn into_effects(self) -> Vec<Effect> {
+        // `collect` would reuse the list, and then reallocate it for the effects' other size.
+        let mut effects = Vec::with_capacity(self.writes.len());
         let newest = self.writes.into_iter().filter(|write| !write.is_superseded);
-        newest.map(Write::into_effect).collect()
+        effects.extend(newest.map(Write::into_effect));
+        effects
     }
 
-    fn is_indexed(&self) -> bool {
+    /// Whether there are more than [`LINEAR_WRITES`] writes.
+    pub(super) fn is_indexed(&self) -> bool {
         self.writes.len() > LINEAR_WRITES
     }
 

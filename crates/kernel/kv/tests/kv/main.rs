@@ -4,6 +4,7 @@
 mod commands;
 mod leftovers;
 mod model;
+mod queues;
 mod reads;
 mod schedules;
 mod sessions;

@@ -8,12 +8,14 @@ use cirrus_proto::internal::v1::Table;
 use cirrus_proto::merge::Direction;
 
 use super::Transaction;
-use crate::View;
 use crate::state::bounds::{check_key, check_value};
+use crate::state::emptied_ranges::ScanId;
 use crate::state::encoding::{decode_header, decode_value, encode_value};
 use crate::state::isolated::{Reach, Within};
+use crate::state::per_table::is_empty_range;
 use crate::state::value::Value;
 use crate::state::view::try_scan;
+use crate::{KeyRange, View};
 
 impl<'v> Transaction<'v> {
     /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if
@@ -100,6 +102,41 @@ impl<'v> Transaction<'v> {
         start: &[u8],
         end: Option<&[u8]>,
         visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
+    ) -> Result<(), Failure> {
+        // Stepping over a few deletions costs less than remembering them.
+        if !self.writes.is_indexed() || is_empty_range(start, end) {
+            return self.scan_values(direction, reach, start, end, visit);
+        }
+
+        let scan = ScanId::new(direction, KeyRange::between(start, end), reach);
+        let rest = self.writes.emptied.borrow().rest_of(&scan);
+        let mut first_key = None;
+        self.scan_values(
+            direction,
+            reach,
+            &rest.start,
+            rest.end(),
+            &mut |key, value| {
+                if first_key.is_none() && value.is_some() {
+                    first_key = Some(Bytes::copy_from_slice(key));
+                }
+                visit(key, value)
+            },
+        )?;
+
+        if let Some(first_key) = first_key {
+            self.writes.emptied.borrow_mut().note_first(scan, first_key);
+        }
+        Ok(())
+    }
+
+    fn scan_values(
+        &self,
+        direction: Direction,
+        reach: Reach<'_>,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
         let within = self.isolation.map(|view| Within { view, reach });
         let view: &dyn View = match &within {
