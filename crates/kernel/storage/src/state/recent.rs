@@ -25,6 +25,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use byteview::ByteView;
 use cirrus_proto::internal::v1::{LogId, StoredMembership, Table};
 use cirrus_proto::small_bytes;
 use hashbrown::HashMap;
@@ -36,7 +37,7 @@ use super::tables::TABLES;
 use crate::StorageError;
 
 /// Memory that each key takes in addition to the bytes of the key and its value: a slot of the map
-/// and two allocations.
+/// and up to two allocations.
 pub(super) const ENTRY_BYTES: usize = 96;
 /// Number of maps in a buffer: one for each variant of [`Table`], including the unspecified one.
 const PLACES: usize = TABLES.len() + 1;
@@ -45,15 +46,16 @@ const PLACES: usize = TABLES.len() + 1;
 const SORTED_AT_ONCE_MAX: usize = 128;
 
 /// A key's newest value, or `None` if the key was deleted.
-type Change = Option<Arc<[u8]>>;
+type Change = Option<ByteView>;
 
 /// Changes in the order of their keys. A clone takes constant time, and does not see later changes.
-pub(super) type SortedChanges = RedBlackTreeMapSync<Arc<[u8]>, Change>;
+pub(super) type SortedChanges = RedBlackTreeMapSync<ByteView, Change>;
 
 /// A buffer's changes to one table.
 #[derive(Default)]
 struct Changes {
-    by_key: HashMap<Arc<[u8]>, Change>,
+    /// A short key or value lies in its slot, which saves an allocation and a miss of the cache.
+    by_key: HashMap<ByteView, Change>,
     /// The same changes, once a scan has asked for them. A table that nobody scans does not pay for
     /// the order.
     sorted: OnceLock<SortedChanges>,
@@ -99,8 +101,8 @@ impl Buffer {
         }
 
         self.bytes += ENTRY_BYTES + key.len();
-        let shared_key = Arc::<[u8]>::from(key);
-        let change = value.map(Arc::<[u8]>::from);
+        let shared_key = ByteView::new(key);
+        let change = value.map(ByteView::new);
         if let Some(sorted) = sorted.get_mut() {
             sorted.insert_mut(shared_key.clone(), change.clone());
         }
@@ -112,7 +114,7 @@ impl Buffer {
         self.changes[table as usize]
             .by_key
             .iter()
-            .map(|(key, change)| (key.as_ref(), change.as_deref()))
+            .map(|(key, change)| (&key[..], change.as_deref()))
     }
 
     /// Returns all changes to a table, sorted by key.
@@ -123,18 +125,18 @@ impl Buffer {
     }
 }
 
-/// Replaces a change. A value that keeps its length, as a counter's mostly does, also keeps its
-/// memory, unless a scan may see that.
+/// Replaces a change. A value that keeps its length also keeps its memory, unless a scan may see
+/// that.
 fn overwrite(change: &mut Change, value: Option<&[u8]>) {
     if let Some(value) = value
         && let Some(old) = change
         && old.len() == value.len()
-        && let Some(unshared) = Arc::get_mut(old)
+        && let Some(mut unshared) = old.get_mut()
     {
         unshared.copy_from_slice(value);
         return;
     }
-    *change = value.map(Arc::from);
+    *change = value.map(ByteView::new);
 }
 
 /// What the buffers held of one table at some moment.
