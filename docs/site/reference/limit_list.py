@@ -510,6 +510,13 @@ TOPICS: dict[str, list[Setting | Fixed]] = {
         Setting("Maximum concurrent requests on a connection", "limits.streams_per_connection"),
         Setting("Maximum concurrent requests in a pipeline", "limits.pipeline_requests"),
         Setting("Maximum size of the requests in a pipeline", "limits.pipeline_bytes"),
+        Fixed(
+            "Maximum size of a pipeline over gRPC-Web",
+            Constant("protocols/grpc/src/methods.rs", "WEB_PIPELINE_BYTES_MAX"),
+            BYTES,
+            "VALUE_TOO_LARGE",
+            "The limit applies to all requests in one POST together.",
+        ),
         Setting("Maximum unread responses on a connection", "limits.answer_bytes_per_connection"),
         Setting("Timeout for unread responses", "limits.answer_idle_ms"),
     ],

@@ -1,5 +1,5 @@
-//! A pipeline's requests that keep no order: those that ask for it, and all calls and SQL, which may
-//! be slow. The pipeline goes on without waiting for them.
+//! A pipeline's requests that keep no order: those that ask for it, and all calls and SQL, which
+//! may be slow. The pipeline goes on without waiting for them.
 //!
 //! The gateway serves each like a request that has arrived by itself, with the same rights, limits,
 //! forwarding and errors.
