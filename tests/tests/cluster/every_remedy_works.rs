@@ -362,8 +362,9 @@ async fn copies_of_different_ages_run_without_their_peer_records() -> TestResult
     (1..=3).try_for_each(|node_id| {
         restore(&cluster, node_id).and_then(|()| cluster.start_again(node_id))
     })?;
-    for node_id in [1, 2] {
-        eventually("the node is refused", async || {
+    // Node 3 must have started as well, or the signal below would end it at once.
+    for node_id in [1, 2, 3] {
+        eventually("the node is refused, or refuses another", async || {
             cluster
                 .log_of(node_id)?
                 .find("older copy")
