@@ -5,7 +5,9 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use cirrus_proto::v1::{GetRequest, GetResponse, PutRequest, ScanRequest};
+use cirrus_proto::v1::{
+    GetRequest, GetResponse, PipelineRequest, PutRequest, ScanRequest, pipeline_request,
+};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::http::{Answer, exchange};
 use cirrus_tests::outcome::TestResult;
@@ -165,6 +167,26 @@ async fn sql_and_batches_are_plain_json() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipeline_that_is_too_large_for_grpc_web_is_refused_before_it_runs() -> TestResult {
+    let (_cluster, address) = start().await?;
+    let put = PutRequest {
+        key: "k".into(),
+        value: vec![0; 300_000].into(),
+        ..PutRequest::default()
+    };
+    let request = PipelineRequest {
+        request: Some(pipeline_request::Request::Put(put)),
+        ..PipelineRequest::default()
+    };
+
+    let refused = grpc_web(address, "KeyValue/Pipeline", APP, request).await?;
+    assert_eq!(refused.headers["cirrus-reason"], "VALUE_TOO_LARGE");
+    let read = exchange(address, "GET", "/v1/keys/k", &[], b"").await?;
+    assert_eq!(read.code, 404);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_web_serves_listed_origins_only() -> TestResult {
     let (_cluster, address) = start().await?;
     let put = |value: &'static str| PutRequest {
@@ -202,7 +224,7 @@ async fn grpc_web_serves_listed_origins_only() -> TestResult {
             .body
             .ends_with(b"grpc-status:0\r\n")
     );
-    for method in ["KeyValue/Pipeline", "KeyValue/None"] {
+    for method in ["Sql/Import", "KeyValue/None"] {
         assert_eq!(
             grpc_web(address, method, APP, ()).await?.headers["grpc-status"],
             "12"

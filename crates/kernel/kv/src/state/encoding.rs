@@ -28,8 +28,8 @@ pub(crate) fn decode_message<M: Message + Default>(
     M::decode(stored).map_err(|error| Failure::corrupt(format!("cannot decode {what}: {error}")))
 }
 
-/// Encodes a value. Copies a long one only once, into the buffer that is passed on to the log and the
-/// state.
+/// Encodes a value. Copies a long one only once, into the buffer that is passed on to the log and
+/// the state.
 pub(crate) fn encode_value(value: Value) -> Bytes {
     let Value {
         value,

@@ -19,6 +19,22 @@ use proptest::prelude::*;
 use crate::differential::compare_conversions;
 use crate::shard::{AMPLE_CPU, Shard};
 
+#[test]
+fn digits_become_the_same_number_with_and_without_a_space_behind_them() {
+    // With the space, the patch for short whole numbers does not apply.
+    let compare = "
+        local texts = { '', '-', '-0', '007', '0x10', '1e3', '1.5', '+1', '--1', '1-', '9:', '/9' }
+        for length = 1, 20 do
+            table.insert(texts, string.rep('9', length))
+            table.insert(texts, '-' .. string.sub('12345678901234567890', 1, length))
+        end
+        for _, text in texts do
+            assert(tostring(tonumber(text)) == tostring(tonumber(text .. ' ')), text)
+        end
+        return #texts";
+    assert_eq!(Shard::new().run(compare).unwrap(), "52");
+}
+
 /// Answers each statement with the same result.
 struct Fixed(SqlResult);
 

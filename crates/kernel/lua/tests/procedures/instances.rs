@@ -243,6 +243,17 @@ fn hooks_count_as_part_of_each_function() {
 }
 
 #[test]
+fn a_hook_runs_even_if_evaluated_code_has_just_defined_it_in_a_shared_instance() {
+    let source = "function main(key, code) if code then _eval(code) end return 'done' end";
+    let mut shard = Shard::new();
+    shard.main(source, &[]).unwrap();
+
+    let code = b"function _end() kv.put('ended', 'yes') end";
+    shard.main(source, &[code]).unwrap();
+    assert_eq!(shard.text(b"ended").as_deref(), Some("yes"));
+}
+
+#[test]
 fn a_function_that_runs_the_top_level_itself_sees_no_other_call() {
     let source = "
         local M, top_level = {}, debug.info(1, 'f')
