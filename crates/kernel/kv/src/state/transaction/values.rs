@@ -136,7 +136,7 @@ impl<'v> Transaction<'v> {
         reach: Reach<'_>,
         start: &[u8],
         end: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
+        visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
         let within = self.isolation.map(|view| Within { view, reach });
         let view: &dyn View = match &within {
