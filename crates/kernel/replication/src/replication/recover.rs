@@ -2,7 +2,6 @@
 //! lost.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use cirrus_kv::{ShardHead, revisions};
 use cirrus_proto::internal::v1 as pb;
@@ -15,9 +14,7 @@ use super::Replication;
 use crate::raft::convert::membership_from_pb;
 use crate::raft::log::until_durable;
 use crate::shard::Shard;
-
-/// How long it may take a replica to conclude that its leader is gone.
-const LEADER_BOUND: Duration = Duration::from_secs(8);
+use crate::timing::Timing;
 
 impl Replication {
     /// Recovers a shard that has lost a majority: appends `members` to the log of this node's
@@ -48,7 +45,7 @@ impl Replication {
             )
         })?;
 
-        if !is_leaderless(&shard).await {
+        if !is_leaderless(&shard, &self.config.timing).await {
             return Err(refused(
                 "the shard still has a leader, so it may not need recovery; check `cirrus status`",
             ));
@@ -79,13 +76,18 @@ impl Replication {
 
 /// Waits until a replica concludes that its leader is gone. One that has stopped follows no leader.
 /// It stops if the others have lost committed entries, and is then the one to go on with.
-async fn is_leaderless(shard: &Shard) -> bool {
+async fn is_leaderless(shard: &Shard, timing: &Timing) -> bool {
     if !shard.takes_part() {
         return true;
     }
+
+    // A leader that has only just gone is overdue after half of this time.
+    let pace = shard.elections().pace();
+    let bound = 2 * timing.silence_limits().leaderless_max(pace);
+
     let mut leader = shard.leader();
     let overdue = leader.wait_for(|view| view.is_overdue);
-    matches!(tokio::time::timeout(LEADER_BOUND, overdue).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(bound, overdue).await, Ok(Ok(_)))
 }
 
 /// Whether all new members are present members, and have one set of voters, which includes this

@@ -108,6 +108,31 @@ async fn a_restarted_follower_names_no_leader_that_it_has_not_heard_from() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_is_recovered_however_long_its_election_timeout_is() {
+    let mut cluster = without_timeouts().await;
+    let mut survivor = cluster.0.pop().unwrap();
+    for node in &cluster.0 {
+        node.shard().stop().await;
+    }
+    survivor.settings.timing.election_max_ms = 1800;
+    let survivor = survivor.crash_and_restart().await;
+
+    let shard = survivor.shard();
+    let shard_id = shard.id();
+    let replica_id = shard.replica_id();
+    let mut members = shard.survivor().membership.unwrap();
+    drop(shard);
+    members.nodes.retain(|id, _| *id == replica_id);
+    members.configurations = vec![pb::VoterSet {
+        replica_ids: vec![replica_id],
+    }];
+
+    let recovery = survivor.replication.force_members(shard_id, members);
+    recovery.await.unwrap();
+    survivor.until_it_leads().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_sleeping_follower_starts_no_election_and_waking_undoes_no_resignation() {
     let cluster = Cluster::start(3, Settings::default()).await;
     cluster.transfer_to(1).await;
