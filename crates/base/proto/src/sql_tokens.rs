@@ -21,6 +21,11 @@ pub enum Token<'a> {
     Unended,
 }
 
+/// Quotes the name of a table or column, so that it is one token, whatever its characters.
+pub fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
 impl<'a> Token<'a> {
     /// Whether this is the keyword, in upper or lower case.
     pub fn is(self, keyword: &str) -> bool {

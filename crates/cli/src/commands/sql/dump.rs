@@ -7,6 +7,7 @@
 use std::io::Write;
 
 use anyhow::{Context as _, Result};
+use cirrus_proto::sql_tokens::quoted;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, MAIN_DB, Row};
 
@@ -398,11 +399,6 @@ fn literal(value: ValueRef<'_>, encoding: Encoding) -> String {
         ValueRef::Blob(stored_text) => literals::text(stored_text, encoding),
         ValueRef::Text(blob_literal) => String::from_utf8_lossy(blob_literal).into_owned(),
     }
-}
-
-/// Quotes the name of a table or a column.
-fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Quotes text as a string.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use cirrus_proto::sql_tokens::quoted;
 use cirrus_proto::v1::{SqlCell, SqlDatabase, SqlExecuteRequest, SqlStatement};
 use cirrus_proto::{Failure, counted};
 use prost::Message as _;
@@ -155,10 +156,6 @@ impl Insert {
         }
         statements
     }
-}
-
-fn quoted(identifier: &str) -> String {
-    format!("\"{}\"", identifier.replace('"', "\"\""))
 }
 
 #[cfg(test)]

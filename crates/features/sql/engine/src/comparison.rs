@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 
 use cirrus_kv::View;
 use cirrus_proto::Failure;
+use cirrus_proto::sql_tokens::quoted;
 use cirrus_proto::v1::TableDifference;
 
-use crate::text::ddl::quoted;
 use crate::{Cell, DatabaseId, Databases, Part, Request, Statement};
 
 /// The inner tables of a search index are left out, since the same texts can be indexed in many

@@ -6,10 +6,10 @@ use std::sync::atomic::AtomicBool;
 use cirrus_kv::MemoryView;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::sql_tokens::quoted;
 
 use crate::request::NEVER_KILLED;
 use crate::sqlite::errors;
-use crate::text::ddl::quoted;
 use crate::{Cell, DatabaseId, PrivateCopy, Request, ResultSet, Statement};
 
 /// Maximum number of rows that one request adds.

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 
+use cirrus_proto::sql_tokens::quoted;
 use cirrus_proto::{Failure, Reason};
 
 use crate::schema::alteration::without_foreign_keys;
 use crate::sqlite::introspection;
 use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, Statement};
-use crate::text::ddl::quoted;
 
 /// Alembic cuts the name of its copy of a table to this many characters.
 const ALEMBIC_NAME_CHARACTERS: usize = 50;

@@ -1,5 +1,6 @@
 //! libSQL's ALTER COLUMN, which SQLite lacks.
 
+use cirrus_proto::sql_tokens::quoted;
 use cirrus_proto::{Failure, Reason};
 
 use crate::sqlite::authorizer::Mode;
@@ -7,7 +8,7 @@ use crate::sqlite::connection::set_last_insert_rowid;
 use crate::sqlite::introspection::{self, TableColumn};
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
-use crate::text::ddl::{is_ordinary_table, quoted, table_body, unquoted};
+use crate::text::ddl::{is_ordinary_table, table_body, unquoted};
 use crate::text::{
     Token, Tokens, behind_comments, behind_empty_statements, has_no_statement, tokens,
 };

@@ -4,6 +4,7 @@
 //! Each migration gets a new connection, so that the result does not depend on how many versions a
 //! database has skipped.
 
+use cirrus_proto::sql_tokens::quoted;
 use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat as Format};
 use cirrus_proto::{Failure, Reason};
 
@@ -13,7 +14,7 @@ use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, Mode};
 use crate::sqlite::connection::set_last_insert_rowid;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
-use crate::text::ddl::{begins_with, quoted};
+use crate::text::ddl::begins_with;
 use crate::text::{StatementKind, statements};
 
 /// Drizzle cuts a file at this text, even where a statement has no semicolon.

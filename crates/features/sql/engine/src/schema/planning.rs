@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cirrus_proto::internal::v1::{SqlUpgradePlan, SqlUpgradeStep, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::sql_tokens::quoted;
 use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat, SqlPutSchemaRequest, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 
@@ -17,7 +18,7 @@ use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::{Running, run};
 use crate::sqlite::session::Session;
 use crate::sqlite::{errors, introspection};
-use crate::text::ddl::{column_definitions, is_ordinary_table, normalized, quoted};
+use crate::text::ddl::{column_definitions, is_ordinary_table, normalized};
 
 const NAME_BYTES_MAX: usize = 255;
 

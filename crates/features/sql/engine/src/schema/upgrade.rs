@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use cirrus_proto::internal::v1::withdrawn_version::WayBack;
 use cirrus_proto::internal::v1::{SqlUpgradeStep, StoredSchema};
+use cirrus_proto::sql_tokens::quoted;
 use cirrus_proto::v1::{SqlMigration, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 
@@ -15,7 +16,7 @@ use crate::sqlite::authorizer::Mode;
 use crate::sqlite::introspection;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
-use crate::text::ddl::{column_definitions, is_ordinary_table, normalized, quoted};
+use crate::text::ddl::{column_definitions, is_ordinary_table, normalized};
 
 /// Returns the number of the migration as which a withdrawn version's undo runs. It is above those
 /// of real migrations, and differs between versions, since random values depend on it.

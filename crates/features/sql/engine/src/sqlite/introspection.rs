@@ -2,9 +2,9 @@
 //! a function like `pragma_table_list`.
 
 use cirrus_proto::Failure;
+use cirrus_proto::sql_tokens::quoted;
 
 use super::session::Session;
-use crate::text::ddl::quoted;
 
 /// The actions of a foreign key that change the rows which refer to a deleted row. With the others,
 /// SQLite itself refuses to drop the table.

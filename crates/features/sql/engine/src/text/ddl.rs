@@ -164,11 +164,6 @@ pub(crate) fn unquoted(name: &str) -> String {
     }
 }
 
-/// Quotes the name of a table or column, so that it may contain any characters.
-pub(crate) fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
 /// Returns the statement's first word, after all that SQLite skips: comments, white space, a byte
 /// order mark and semicolons. Empty if the statement does not begin with a word.
 pub(crate) fn first_word(sql: &str) -> &str {

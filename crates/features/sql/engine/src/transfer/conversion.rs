@@ -1,6 +1,7 @@
 //! Checks a SQLite file, and rewrites it with the cluster's page size. All rows keep their rowids.
 
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::sql_tokens::quoted;
 use cirrus_proto::{Failure, Reason};
 use rusqlite::{Connection, MAIN_DB};
 
@@ -10,7 +11,6 @@ use crate::sqlite::running::{Running, run};
 use crate::sqlite::session::{Session, check_virtual_table_size};
 use crate::sqlite::{errors, introspection};
 use crate::storage::stored::new_generation;
-use crate::text::ddl::quoted;
 
 const BUILT_IN_COLLATIONS: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
 
