@@ -95,20 +95,26 @@ fn wrapping(variant: &Variant) -> String {
 }
 
 fn unwrapping(variant: &Variant) -> String {
+    let message = &variant.message;
+    if !variant.is_boxed {
+        return unwrapping_to(message, "message", variant);
+    }
+    unwrapping_to(message, "*message", variant)
+        + &unwrapping_to(&format!("Box<{message}>"), "message", variant)
+}
+
+/// Generates the conversion to the type `target`. `value` makes that from the variant's `message`.
+fn unwrapping_to(target: &str, value: &str, variant: &Variant) -> String {
     let Variant {
-        enumeration,
-        path,
-        message,
-        is_boxed,
+        enumeration, path, ..
     } = variant;
-    let value = if *is_boxed { "*message" } else { "message" };
     let otherwise = if enumeration.ends_with("::reply::Kind") {
         "other => Err(unexpected_reply(other))"
     } else {
         "_ => Err(mismatched_reply())"
     };
     format!(
-        "impl TryFrom<Option<{enumeration}>> for {message} {{
+        "impl TryFrom<Option<{enumeration}>> for {target} {{
             type Error = Failure;
 
             #[inline]

@@ -3,9 +3,9 @@
 use std::future::ready;
 
 use cirrus_auth::Resource;
-use cirrus_proto::internal::v1::{Command, command, reply};
+use cirrus_proto::internal::v1::{Command, command};
 use cirrus_proto::name::{EVAL_PROCEDURE, ProcedureName};
-use cirrus_proto::{Failure, Reason, unexpected_reply, v1};
+use cirrus_proto::{Failure, Reason, v1};
 use cirrus_routing::Routed;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either};
@@ -185,17 +185,7 @@ fn write<'a>(
     shards
         .command(context, request.into())
         .map(move |executed| {
-            let Routed {
-                value,
-                leader_address,
-            } = executed?;
-            let reply::Kind::Call(value) = value else {
-                return Err(unexpected_reply(Some(value)));
-            };
-            let routed = Routed {
-                value,
-                leader_address,
-            };
+            let routed: Routed<Box<v1::CallResponse>> = executed?.typed()?;
             format.check_response(&routed.value)?;
             Ok(for_client(routed, context, format))
         })
