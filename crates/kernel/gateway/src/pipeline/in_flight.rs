@@ -2,7 +2,7 @@
 //!
 //! A stream is not polled while its client does not read. Its requests would then keep their
 //! permits, and their answers would wait uncounted. So one task polls them. A task for each request
-//! would take a tenth of a small call's time.
+//! would add a few percent to a small call's time.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
