@@ -13,6 +13,8 @@ pub const MIN: u32 = 4;
 pub const MAX: u32 = 5;
 /// The level of the formats and commands with which version 0.5 protects data by default.
 pub const SAFE_DEFAULTS: u32 = 5;
+/// The level at which a large change of a database stages only the pages that it has written.
+pub const SQL_DELTAS: u32 = 5;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

@@ -4,15 +4,19 @@
 //! "CIRRUS" │ version │ the message's size, 4 bytes │ the message, compressed with LZ4 │ CRC-32C of the file's name and all before, 4 bytes
 //! ```
 //! Numbers are little-endian. Since the checksum includes the name, a file that was copied to the
-//! wrong place is damaged, too. This is version 1; a file of version 2 has [`blocks`].
+//! wrong place is damaged, too. This is version 1; a file of version 2 has [`blocks`]. Version 3
+//! is like version 1, and keeps Cirrus 0.4 from restoring data of a higher feature level, which
+//! that would misread.
 
 use bytes::Bytes;
+use cirrus_proto::feature_level::{ClusterLevel, SQL_DELTAS};
 use prost::Message;
 
 use crate::blocks;
 
 pub(crate) const MAGIC: &[u8; 6] = b"CIRRUS";
 const VERSION: u8 = 1;
+const NEWEST_VERSION: u8 = 3;
 /// Maximum size of a file, and of its message. No log entry is half as large.
 pub(crate) const FILE_BYTES_MAX: usize = 128 << 20;
 
@@ -38,8 +42,7 @@ impl From<Unreadable> for String {
             Unreadable::Damaged(problem) => problem,
             Unreadable::Newer { version } => format!(
                 "has format version {version}, but this version of Cirrus only supports formats up \
-                 to {}; install a newer version",
-                blocks::VERSION
+                 to {NEWEST_VERSION}; install a newer version"
             ),
         }
     }
@@ -49,9 +52,20 @@ fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), bytes).to_le_bytes()
 }
 
+/// Encodes a file that every version can read.
 pub(crate) fn encode(name: &str, message: &impl Message) -> Bytes {
+    encode_at_level(name, message, ClusterLevel::Unknown)
+}
+
+/// Encodes a file that only the versions which support this feature level can read.
+pub(crate) fn encode_at_level(name: &str, message: &impl Message, level: ClusterLevel) -> Bytes {
+    let version = if level.has_reached(SQL_DELTAS) {
+        NEWEST_VERSION
+    } else {
+        VERSION
+    };
     let sized_and_compressed = lz4_flex::block::compress_prepend_size(&message.encode_to_vec());
-    let body = [&MAGIC[..], &[VERSION], &sized_and_compressed].concat();
+    let body = [&MAGIC[..], &[version], &sized_and_compressed].concat();
     with_checksum(name, body)
 }
 
@@ -91,8 +105,10 @@ pub(crate) fn decompress(name: &str, file: &[u8]) -> Result<Vec<u8>, Unreadable>
         .strip_prefix(MAGIC)
         .and_then(<[u8]>::split_first);
     match header {
-        Some((&VERSION, sized_and_compressed)) => Ok(expand(sized_and_compressed)?),
-        Some((&version, _)) if version > blocks::VERSION => Err(Unreadable::Newer { version }),
+        Some((&VERSION | &NEWEST_VERSION, sized_and_compressed)) => {
+            Ok(expand(sized_and_compressed)?)
+        }
+        Some((&version, _)) if version > NEWEST_VERSION => Err(Unreadable::Newer { version }),
         _ => Err(Unreadable::Damaged(
             "is not a Cirrus backup file; use another backup, or create a new full backup"
                 .to_owned(),
@@ -165,6 +181,16 @@ mod tests {
     use cirrus_proto::internal::v1::ArchiveMarker;
 
     use super::*;
+
+    #[test]
+    fn only_the_files_of_a_finalized_cluster_have_a_version_that_0_4_refuses() {
+        let marker = ArchiveMarker::default();
+        for (level, version) in [(4, 1), (5, 3)] {
+            let file = encode_at_level("a", &marker, ClusterLevel::Known(level));
+            assert_eq!(file[MAGIC.len()], version);
+            assert_eq!(decode("a", &file), Ok(marker.clone()));
+        }
+    }
 
     #[test]
     fn any_flipped_bit_missing_end_or_other_name_is_noticed() {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
+use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker};
 use cirrus_proto::{Failure, Reason, refused, with_causes};
 use futures::stream::BoxStream;
@@ -74,23 +75,42 @@ pub struct Archive {
     hedging: Arc<Hedging>,
     /// When the last write of the file END to a bucket has ended.
     end_written_at: Arc<Mutex<Option<Instant>>>,
+    level: Option<CurrentLevel>,
 }
+
+/// Returns the feature level of the cluster whose data is written.
+type CurrentLevel = Arc<dyn Fn() -> ClusterLevel + Send + Sync>;
 
 /// Where archives are. By default, a URL says so itself.
 #[derive(Clone, Default)]
-pub struct Stores(Option<Arc<dyn ObjectStore>>);
+pub struct Stores {
+    simulated: Option<Arc<dyn ObjectStore>>,
+    level: Option<CurrentLevel>,
+}
 
 impl Stores {
     /// Makes every URL lead into one store. This is for the simulator.
     pub fn simulated(store: Arc<dyn ObjectStore>) -> Stores {
-        Stores(Some(store))
+        Stores {
+            simulated: Some(store),
+            level: None,
+        }
+    }
+
+    /// Has the archives write the format that goes with a cluster's feature level at that time.
+    #[must_use]
+    pub fn at_level(self, level: impl Fn() -> ClusterLevel + Send + Sync + 'static) -> Stores {
+        Stores {
+            level: Some(Arc::new(level)),
+            ..self
+        }
     }
 
     /// Prepares access to a URL, which need not exist yet. Fails with INVALID_FIELD if it is
     /// malformed.
     pub async fn open(&self, url: &str) -> Result<Archive, Failure> {
         let url: Arc<str> = location::normal_url(url)?.into();
-        let Location { store, root } = match self.0.clone() {
+        let Location { store, root } = match self.simulated.clone() {
             Some(store) => Location {
                 store,
                 root: Path::from(&*url),
@@ -102,7 +122,7 @@ impl Stores {
             }
         };
         Ok(Archive {
-            is_directory: self.0.is_none() && url.starts_with('/'),
+            is_directory: self.simulated.is_none() && url.starts_with('/'),
             url,
             store,
             root,
@@ -111,6 +131,7 @@ impl Stores {
             has_seen_marker: Arc::default(),
             hedging: Arc::default(),
             end_written_at: Arc::default(),
+            level: self.level.clone(),
         })
     }
 }
@@ -413,8 +434,19 @@ impl Archive {
         name: &str,
         message: impl Message + 'static,
     ) -> Result<u64, Failure> {
-        let file = encode(name, message).await?;
+        let file = self.encode(name, message).await?;
         self.write_encoded(name, file).await
+    }
+
+    async fn encode(&self, name: &str, message: impl Message + 'static) -> Result<Bytes, Failure> {
+        let name = name.to_owned();
+        let level = match &self.level {
+            Some(current_level) => current_level(),
+            None => ClusterLevel::Unknown,
+        };
+        threads::spawn_blocking(move || format::encode_at_level(&name, &message, level))
+            .await
+            .map_err(Failure::internal)
     }
 
     pub(crate) async fn write_encoded(&self, name: &str, file: Bytes) -> Result<u64, Failure> {
@@ -458,7 +490,7 @@ impl Archive {
         precondition: Precondition,
         message: impl Message + 'static,
     ) -> Result<Swap, Failure> {
-        let file = encode(name, message).await?;
+        let file = self.encode(name, message).await?;
         if self.is_directory {
             let name = name.to_owned();
             return self
@@ -793,11 +825,4 @@ fn if_found<T>(outcome: object_store::Result<T>) -> object_store::Result<Option<
         Err(object_store::Error::NotFound { .. }) => Ok(None),
         other => other.map(Some),
     }
-}
-
-async fn encode(name: &str, message: impl Message + 'static) -> Result<Bytes, Failure> {
-    let name = name.to_owned();
-    threads::spawn_blocking(move || format::encode(&name, &message))
-        .await
-        .map_err(Failure::internal)
 }

@@ -259,6 +259,8 @@ pub struct Archivers {
 impl Archivers {
     /// Creates it without progress for any URL.
     pub fn new(stores: Stores, path: &RequestPath) -> Arc<Self> {
+        let cluster = path.cluster.clone();
+        let stores = stores.at_level(move || cluster.feature_level());
         Arc::new(Archivers {
             stores,
             path: path.clone(),
