@@ -5,7 +5,7 @@ use anyhow::Result;
 use cirrus_client::sql::{Database, Statement};
 use cirrus_client::v1::SqlPutSchemaRequest;
 use cirrus_client::{Batch, Client, Reason};
-use cirrus_tests::backups::files_below;
+use cirrus_tests::backups::{files_below, moment, wait_archived};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::database;
@@ -173,5 +173,107 @@ async fn a_change_above_the_quota_is_refused_before_it_is_written() -> TestResul
     }
 
     database.execute(insert, ()).await?;
+    Ok(())
+}
+
+/// Changes about 700 of the 4,000 pages of [`fill_with_pages`], which is more than a write set.
+const UPDATE_A_SIXTH: &str = "UPDATE t SET a = randomblob(900), b = b + 1 WHERE rowid % 6 = 0";
+const UPDATED_ROWS: i64 = 666;
+
+async fn fill_with_pages(database: &Database) -> Result<()> {
+    let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 4000) \
+                INSERT INTO t SELECT randomblob(900), 0 FROM n";
+    database.execute(fill, ()).await?;
+    Ok(())
+}
+
+async fn sum(database: &Database) -> Result<i64> {
+    Ok(database.query("SELECT sum(b) FROM t", ()).await?[0].get_at(0)?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_changes_log_their_own_pages_at_most_twice_and_are_seen_once() -> TestResult {
+    let (cluster, client) = start().await?;
+    let cirrus = cluster.command_line();
+    let large = client.database("foo", "d");
+    fill_with_pages(&large).await?;
+    cluster.begin_archive().await?;
+    let history = ["history", "foo", "-o", "json"];
+    let changes_before = cirrus.succeeds(&history).await?.lines().count();
+
+    let logged_bytes = || cluster.metric(1, "cirrus_log_append_bytes_total");
+    let bytes_before = logged_bytes().await?;
+    // The second change has the first one merged.
+    large.execute(UPDATE_A_SIXTH, ()).await?;
+    large.execute(UPDATE_A_SIXTH, ()).await?;
+    let bytes_per_row = (logged_bytes().await? - bytes_before) / (2 * UPDATED_ROWS) as f64;
+    assert!((900.0..2300.0).contains(&bytes_per_row), "{bytes_per_row}");
+    assert_eq!(sum(&large).await?, 2 * UPDATED_ROWS);
+
+    wait_archived(&cluster).await?;
+    let changes = cirrus.succeeds(&history).await?;
+    assert_eq!(changes.lines().count(), changes_before + 2, "{changes}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_shards_and_restores_see_a_change_that_is_not_merged_yet() -> TestResult {
+    let (cluster, client) = start().await?;
+    assert_ne!(
+        cluster.shard_of("foo").await?,
+        cluster.shard_of("bar").await?
+    );
+    let source = "function add()
+        local foo = {user = 'foo', dbname = 'd'}
+        sql.exec(foo, 'UPDATE t SET b = b + 1 WHERE rowid % 300 = 0')
+        return sql.query(foo, 'SELECT sum(b) AS sum FROM t')[1].sum
+    end";
+    client.admin().upload_library("c", source).await?;
+    let large = client.database("foo", "d");
+    fill_with_pages(&large).await?;
+    let archive = cluster.begin_archive().await?;
+
+    large.execute(UPDATE_A_SIXTH, ()).await?;
+    let after_change_ms = moment().await?.to_string();
+    let cirrus = cluster.command_line();
+    let added = cirrus.succeeds(&["call", "c.add", "--key", "bar"]).await?;
+    assert_eq!(added.trim(), (UPDATED_ROWS + 13).to_string());
+    assert_eq!(sum(&large).await?, UPDATED_ROWS + 13);
+
+    wait_archived(&cluster).await?;
+    let restore_user = ["restore-user", "foo", "--at", &after_change_ms];
+    cirrus.succeeds(&restore_user).await?;
+    assert_eq!(sum(&large).await?, UPDATED_ROWS);
+
+    // Version 0.4 would ignore the delta, and so must refuse the archive.
+    let end = std::fs::read(format!("{archive}/END"))?;
+    assert!(end.starts_with(b"CIRRUS\x03"));
+    let (other_cluster, other_client) = TestCluster::with_shape(1, 1).await?;
+    let restore = ["restore", &archive, "--at", &after_change_ms];
+    other_cluster.command_line().succeeds(&restore).await?;
+    let restored = other_client.database("foo", "d");
+    assert_eq!(sum(&restored).await?, UPDATED_ROWS);
+    restored.execute(UPDATE_A_SIXTH, ()).await?;
+    assert_eq!(sum(&restored).await?, 2 * UPDATED_ROWS);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_counts_what_large_changes_add_and_not_what_they_replace() -> TestResult {
+    let cluster = TestCluster::secure(1, 1, LIMITS).await?;
+    let quota = ["quota", "set", "ada", "--bytes", "5MB"];
+    cluster.command_line().succeeds(&quota).await?;
+    let database = cluster.client(true).await?.database("ada", "d");
+    database.execute("CREATE TABLE t (a, b)", ()).await?;
+    fill_with_pages(&database).await?;
+
+    for _ in 0..3 {
+        database.execute(UPDATE_A_SIXTH, ()).await?;
+    }
+    let append = "INSERT INTO t SELECT * FROM t LIMIT 800";
+    database.execute(append, ()).await?;
+    let refused = database.execute(append, ()).await.err();
+    let reason = refused.and_then(|error| error.reason());
+    assert_eq!(reason, Some(Reason::StorageQuotaExceeded));
     Ok(())
 }

@@ -25,7 +25,8 @@
 //!    has asked.
 //! 3. A sweep that deletes only a part of a set leaves it retired. [`check_staged`] and [`publish`]
 //!    refuse a retired set, so a sender that returns late cannot publish what is left.
-//! 4. A sweep removes a record only after the last unused page.
+//! 4. A sweep removes a record only after the last unused page, and once [`Stageable::merge`] has
+//!    nothing left to move.
 //!
 //! A record is a [`StoredPageSet`], in `TABLE_OBJECTS` like the pages. [`Stageable`] says what
 //! differs between the kinds of sets.
@@ -74,6 +75,12 @@ pub trait Stageable: Sized {
     /// Returns unused pages that lie among those in use: at least `count`, or all that are left.
     fn freed_pages(&self, _count: usize, _: &Transaction<'_>) -> Result<Vec<Bytes>, Failure> {
         Ok(Vec::new())
+    }
+
+    /// Moves some pages that the owner still uses out of this retired set, and returns their number.
+    /// Returns 0 once none are left to move.
+    fn merge(&self, _transaction: &mut Transaction<'_>) -> Result<u32, Failure> {
+        Ok(0)
     }
 
     /// Whether a sweep may look at the set now. If not, its record stays for a later sweep.
@@ -155,11 +162,20 @@ pub fn discard<S: Stageable>(set: &S, transaction: &mut Transaction<'_>) -> Resu
     Ok(())
 }
 
-/// Deletes some pages of one kind's retired and abandoned sets. Each record that it has dealt with
-/// counts as a removed key.
+/// Merges or deletes some pages of one kind's retired and abandoned sets. Each record that it has
+/// dealt with counts as a removed key.
 pub fn sweep<S: Stageable>(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     let mut removed = 0;
     for set in due_sets::<S>(transaction)? {
+        // One part of a merge is all that fits into a sweep.
+        let merged_pages = set.merge(transaction)?;
+        if merged_pages > 0 {
+            return Ok(SweepOutcome {
+                removed: removed as u32 + merged_pages,
+                more: true,
+            });
+        }
+
         let pages_max = SWEPT_MAX - removed;
         let deleted_pages = delete_unused_pages(&set, pages_max, transaction)?;
         if deleted_pages < pages_max {

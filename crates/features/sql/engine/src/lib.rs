@@ -81,10 +81,12 @@ mod transfer;
 pub use change_counts::CommandChanges;
 pub use cirrus_kv::tables::DatabaseId;
 pub use cirrus_kv::tables::database_keys::{
-    database_of_entry, database_of_page, entry_key, page_key, page_prefix, prefixes_of, slot_of_key,
+    database_of_entry, database_of_page, entry_key, prefixes_of, slot_of_key,
 };
 pub use comparison::Rowids;
-pub use copy::{Described, PendingChange, PrivateCopy, TemporaryTables};
+pub use copy::{
+    Described, PendingChange, PrivateCopy, StagedChange, StagedContents, TemporaryTables,
+};
 pub use databases::{Databases, Executed};
 pub use limits::memory::allocated_bytes;
 pub use limits::spent::Spent;
@@ -105,6 +107,7 @@ pub use sqlite::setup::initialize;
 pub use statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
 pub use statistics::Statistics;
 pub use storage::changes::{Change, changed_databases};
+pub use storage::delta::merge_delta;
 pub use storage::page::fuzz_page;
 pub use storage::page_sets::{discard_page_set, has_contents_of, is_live, sweep_page_sets};
 pub use storage::stored::{Stored, decode_entry};

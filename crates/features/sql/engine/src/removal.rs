@@ -54,6 +54,12 @@ impl Databases {
         };
         self.pool.close(id);
 
+        // Pages in two sets are left to the sweep, which knows how to delete both.
+        if entry.delta.is_some() {
+            self.switch(transaction, (id, entry.page_set), None)?;
+            return Ok(Removal::Done);
+        }
+
         // Pages are removed from the end, so that the entry's count describes those that remain.
         let prefix = page_prefix(id, entry.page_set);
         let pages_max = removable_pages(transaction, &prefix);

@@ -10,23 +10,23 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_auth::Policy;
 use cirrus_encryption::plain_bytes;
+use cirrus_kv::tables::collection_keys::{PageSet, RECORDS};
+use cirrus_kv::tables::database_keys::{
+    UNUSED_SETS, database_of_entry, database_of_page, decode_entry, entry_key, page_prefix,
+    set_of_record, set_record_key,
+};
+use cirrus_kv::tables::database_pages::uses_page;
+use cirrus_kv::tables::{self, owner_of, timer_keys};
 use cirrus_kv::users::{UserView, has_data, is_part_of_request};
 use cirrus_kv::{Savepoint, ShardHead, Transaction, View, backfill_marks, timers};
 use cirrus_proto::cipher::is_sealed;
+use cirrus_proto::internal::v1::{StoredDatabase, StoredValue, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::CallRequest;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{Shard, SnapshotView};
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
-
-use cirrus_kv::tables::collection_keys::{PageSet, RECORDS};
-use cirrus_kv::tables::database_keys::{
-    UNUSED_SETS, database_of_entry, database_of_page, decode_entry, entry_key, page_prefix,
-    set_of_record, set_record_key,
-};
-use cirrus_kv::tables::{self, owner_of, timer_keys};
-use cirrus_proto::internal::v1::{StoredDatabase, StoredValue, Table};
 
 /// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is
 /// dropped.
@@ -68,15 +68,21 @@ fn drop_smaller_half(sums: &mut Sums) {
 /// The pages of databases that are being staged, or that wait for their deletion. These must not
 /// take a user above its quota.
 struct UnusedPages {
-    /// By the prefix of each set that has a record: how many of its first pages are in use.
-    used_counts: HashMap<Vec<u8>, u32>,
+    /// By the prefix of their pages: the sets that have a record, and those beside a delta.
+    sets: HashMap<Vec<u8>, SetAndOwner>,
+}
+
+struct SetAndOwner {
+    set: u64,
+    /// The database's entry. That of a missing database has no pages.
+    owner: StoredDatabase,
 }
 
 impl UnusedPages {
     fn find(view: &dyn View) -> Result<UnusedPages, Failure> {
-        let mut sets = Vec::new();
+        let mut records = Vec::new();
         let mut note_set = |key: &[u8], _: &[u8]| {
-            sets.extend(set_of_record(key));
+            records.extend(set_of_record(key));
             ControlFlow::Continue(())
         };
         view.scan(
@@ -86,12 +92,18 @@ impl UnusedPages {
             &mut note_set,
         )?;
 
-        let mut used_counts = HashMap::new();
-        for (id, set) in sets {
-            let entry = view.get(Table::Objects, &entry_key(&id))?;
-            used_counts.insert(page_prefix(&id, set), used_page_count(entry, set)?);
+        let mut sets = HashMap::new();
+        for (id, recorded_set) in records {
+            let stored_entry = view.get(Table::Objects, &entry_key(&id))?;
+            let owner = decode_entry(&stored_entry.unwrap_or_default())?;
+
+            // A delta hides some pages of the database's own set.
+            for set in [recorded_set, owner.page_set] {
+                let owner = owner.clone();
+                sets.insert(page_prefix(&id, set), SetAndOwner { set, owner });
+            }
         }
-        Ok(UnusedPages { used_counts })
+        Ok(UnusedPages { sets })
     }
 
     fn contain(&self, table: Table, key: &[u8]) -> bool {
@@ -101,20 +113,10 @@ impl UnusedPages {
         let Some((prefix, number)) = key.split_last_chunk() else {
             return false;
         };
-        self.used_counts
+        self.sets
             .get(prefix)
-            .is_some_and(|used_count| u32::from_be_bytes(*number) > *used_count)
+            .is_some_and(|found| !uses_page(&found.owner, found.set, u32::from_be_bytes(*number)))
     }
-}
-
-/// Returns how many pages of a set the database with this entry uses.
-fn used_page_count(stored_entry: Option<Bytes>, set: u64) -> Result<u32, Failure> {
-    let entry = decode_entry(&stored_entry.unwrap_or_default())?;
-    Ok(if entry.page_set == set {
-        entry.page_count
-    } else {
-        0
-    })
 }
 
 /// Whether a stored object is a page of a deleted database, which no longer counts. A new database
@@ -132,8 +134,9 @@ fn awaits_sweep(key: &[u8], transaction: &Transaction<'_>) -> Result<bool, Failu
         return Ok(false);
     }
 
-    let entry = transaction.read_before(Table::Objects, &entry_key(&id))?;
-    Ok(u32::from_be_bytes(*number) > used_page_count(entry, FIRST_SET)?)
+    let stored_entry = transaction.read_before(Table::Objects, &entry_key(&id))?;
+    let entry = decode_entry(&stored_entry.unwrap_or_default())?;
+    Ok(!uses_page(&entry, FIRST_SET, u32::from_be_bytes(*number)))
 }
 
 /// Returns the same sum for one user as [`StoredBytes::measure`] does.
@@ -543,7 +546,9 @@ fn growth_by_switch(
     let new_entry = decode_entry(after)?;
 
     let growth = pages_bytes(key, &new_entry) - pages_bytes(key, &old_entry);
-    let has_switched = old_entry.page_set != new_entry.page_set;
+    let delta_set = |entry: &StoredDatabase| entry.delta.as_ref().map(|delta| delta.page_set);
+    let has_new_delta = new_entry.delta.is_some() && delta_set(&new_entry) != delta_set(&old_entry);
+    let has_switched = old_entry.page_set != new_entry.page_set || has_new_delta;
     Ok(has_switched.then_some(growth))
 }
 

@@ -255,9 +255,11 @@ impl Description for SqlCommit {
             Cause::Sql
         };
         let (cost, space) = match self.step {
-            Some(sql_commit::Step::Stage(_) | sql_commit::Step::Change(_)) => {
-                (Cost::Long, Space::Needed)
-            }
+            Some(
+                sql_commit::Step::Stage(_)
+                | sql_commit::Step::Change(_)
+                | sql_commit::Step::Merge(_),
+            ) => (Cost::Long, Space::Needed),
             _ => (Cost::Small, Space::NotNeeded),
         };
         Properties::in_data_shards(cause, cost, space)

@@ -3,7 +3,7 @@
 //! ```text
 //! 1, dbfile, user, dbname            a database's entry; entries are sorted by dbfile, user and dbname
 //! 2, dbfile, user, dbname, number    a page, counted from 1; all pages of a database are adjacent
-//! 3, dbfile, user, dbname, set, number   the same for a restored database, whose entry names a set of pages above 0
+//! 3, dbfile, user, dbname, set, number   the same in a set above 0, which the entry names
 //! 4, dbfile, user, dbname, set       the record of a set that no database uses
 //! ```
 //!

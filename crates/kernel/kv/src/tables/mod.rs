@@ -6,6 +6,7 @@
 pub mod collection_keys;
 mod database_id;
 pub mod database_keys;
+pub mod database_pages;
 pub mod stash_keys;
 pub mod tag_keys;
 pub mod timer_keys;

@@ -16,9 +16,8 @@ use prost::Message as _;
 use super::footprint::lock_name;
 use super::{locks, wide_scans};
 use crate::tables::collection_keys::PageSet;
-use crate::tables::database_keys::{
-    database_of_entry, database_of_page, entry_key, page_key, page_prefix,
-};
+use crate::tables::database_keys::{database_of_entry, database_of_page, entry_key};
+use crate::tables::database_pages::PageKeys;
 use crate::tables::owner_of;
 use crate::{Transaction, effect, restoring};
 
@@ -176,17 +175,18 @@ impl Reader<'_, '_> {
 
         if let Some(id) = database_of_entry(key) {
             let entry = StoredDatabase::decode(value).map_err(Failure::internal)?;
-            let prefix = page_prefix(&id, entry.page_set);
-            return self.read_database_pages(&prefix, 1..=entry.page_count, FIRST_PAGES_BYTES);
+            let keys = PageKeys::new(&id, &entry);
+            return self.read_database_pages(&keys, 1..=entry.page_count, FIRST_PAGES_BYTES);
         }
 
         if let Some(id) = database_of_page(key)
-            && let Some((prefix, number)) = key.split_last_chunk()
+            && let Some(number) = key.last_chunk()
             && let Some(stored) = self.transaction.read(Table::Objects, &entry_key(&id))?
         {
             let entry = StoredDatabase::decode(stored).map_err(Failure::internal)?;
             let numbers = rest_of_block(&entry, u32::from_be_bytes(*number));
-            return self.read_database_pages(prefix, numbers, DATABASE_BLOCK_BYTES as usize);
+            let keys = PageKeys::new(&id, &entry);
+            return self.read_database_pages(&keys, numbers, DATABASE_BLOCK_BYTES as usize);
         }
         Ok(())
     }
@@ -194,7 +194,7 @@ impl Reader<'_, '_> {
     /// Adds pages until one is missing, or they have reached this size.
     fn read_database_pages(
         &mut self,
-        prefix: &[u8],
+        keys: &PageKeys,
         numbers: impl IntoIterator<Item = u32>,
         bytes: usize,
     ) -> Result<(), Failure> {
@@ -203,7 +203,7 @@ impl Reader<'_, '_> {
             if self.bytes_left <= bytes_left_at_end {
                 break;
             }
-            let key = page_key(prefix, number);
+            let key = keys.key(number);
             let Some(page) = self.transaction.read(Table::Objects, &key)? else {
                 break;
             };

@@ -255,9 +255,10 @@ impl Filter {
         let stored_entry = effect::value_after(&opened);
         let mut schema_version = 0;
         if let Some(stored) = stored_entry {
-            // An import or a removal in several steps counts once, when it is complete.
+            // An import or a removal in several steps counts once, when it is complete. A merge
+            // only moves pages.
             let entry = cirrus_sql::decode_entry(stored)?;
-            if !cirrus_sql::is_live(&entry) {
+            if !cirrus_sql::is_live(&entry) || entry.is_from_merge {
                 return Ok(None);
             }
             schema_version = entry.schema_version;

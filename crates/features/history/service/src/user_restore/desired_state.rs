@@ -6,6 +6,7 @@ use bytes::Bytes;
 use cirrus_kv::collections::{OWNER_PAGE, staged_id};
 use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
+use cirrus_kv::tables::database_pages::PageKeys;
 use cirrus_kv::tables::tag_keys;
 use cirrus_kv::tables::timer_keys::is_timer_entry;
 use cirrus_kv::{MemoryView, Value, View, effect, restoring};
@@ -248,7 +249,7 @@ impl DesiredState {
         let DesiredDatabase { source_id, entry } = self.databases.get(id).ok_or_else(|| {
             Failure::bug("the restore tried to load a database that it had not selected")
         })?;
-        let prefix = cirrus_sql::page_prefix(source_id, entry.page_set);
+        let keys = PageKeys::new(source_id, entry);
 
         let mut pages = Vec::new();
         for number in 1..=entry.page_count {
@@ -264,7 +265,7 @@ impl DesiredState {
             };
             let page = self
                 .source
-                .get(Table::Objects, &cirrus_sql::page_key(&prefix, number))?
+                .get(Table::Objects, &keys.key(number))?
                 .ok_or_else(lost)?;
             pages.push(page);
         }
@@ -278,6 +279,7 @@ impl DesiredState {
                 database: Some(database_message(id)),
                 first_page,
                 pages: part,
+                numbers: Vec::new(),
             });
             first_page += page_count;
         }

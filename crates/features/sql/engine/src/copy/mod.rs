@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! open ─► upgrade ─► resume ─► run, run, … ─► finish ─► PendingChange ─┬─► one entry
-//!                                                                      └─► staged parts, one entry
+//!                                                                      └─► StagedChange
 //! ```
 //!
 //! Before `resume`, a copy may borrow its connection from a [`ConnectionPool`], and before `finish`
@@ -11,6 +11,7 @@
 
 mod change;
 mod plan;
+mod staged;
 mod state;
 mod table_drop;
 
@@ -29,6 +30,7 @@ use cirrus_proto::{Failure, Reason};
 use rusqlite::Connection;
 
 pub use self::change::PendingChange;
+pub use self::staged::{StagedChange, StagedContents};
 pub use self::state::TemporaryTables;
 use self::state::is_non_constraint_failure;
 pub(crate) use self::state::{ConnectionState, has_default_pragmas};

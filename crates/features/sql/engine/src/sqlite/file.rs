@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cirrus_kv::tables::database_pages::PageKeys;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredDatabase;
 
 use crate::DatabaseId;
 use crate::sqlite::running::Reads;
-use crate::storage::keys::{page_key, page_prefix};
 use crate::storage::page;
 
 /// The file that SQLite reads and writes during a request.
@@ -22,8 +22,7 @@ pub(crate) enum File {
 /// The pages that are stored, and the pages that the request has written, which take precedence.
 #[derive(Debug)]
 pub(crate) struct Pages {
-    /// The prefix of the pages' keys.
-    prefix: Vec<u8>,
+    keys: PageKeys,
     page_bytes: usize,
     page_count: u32,
     /// Number of stored pages that still belong to the file. If the request truncates the file,
@@ -64,7 +63,8 @@ impl Written {
 
         let removed_pages = before.page_count.saturating_sub(self.page_count) as usize;
         let page_count = self.pages.len() + removed_pages + SPARE_PAGES;
-        page_count * bytes_per_page <= write_set_bytes
+        let bitmap_bytes = before.delta.as_ref().map_or(0, |delta| delta.bitmap.len());
+        page_count * bytes_per_page + bitmap_bytes <= write_set_bytes
     }
 }
 
@@ -84,21 +84,13 @@ pub(crate) struct Unreadable;
 impl File {
     /// Returns the file of a stored database.
     pub(crate) fn of_database(id: &DatabaseId, entry: &StoredDatabase) -> File {
-        let prefix = page_prefix(id, entry.page_set);
-        File::pages(prefix, entry.page_bytes as usize, entry.page_count)
-    }
-
-    pub(crate) fn pages(prefix: Vec<u8>, page_bytes: usize, page_count: u32) -> File {
-        let stored_count = page_count;
-        let written = BTreeMap::new();
-        let stored = BTreeMap::new();
         File::Pages(Pages {
-            prefix,
-            page_bytes,
-            page_count,
-            stored_count,
-            written,
-            stored,
+            keys: PageKeys::new(id, entry),
+            page_bytes: entry.page_bytes as usize,
+            page_count: entry.page_count,
+            stored_count: entry.page_count,
+            written: BTreeMap::new(),
+            stored: BTreeMap::new(),
             fault: None,
         })
     }
@@ -243,7 +235,7 @@ impl Pages {
             return Ok(());
         }
 
-        let Some(stored) = reads.get(&page_key(&self.prefix, number))? else {
+        let Some(stored) = reads.get(&self.keys.key(number))? else {
             return Err(page::damaged(number, "missing"));
         };
         if !page::decode(&stored, page) {
@@ -314,10 +306,19 @@ mod tests {
 
     impl Reads for Stored {
         fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-            let number = u32::from_be_bytes(key.strip_prefix(b"p").unwrap().try_into().unwrap());
+            let number = u32::from_be_bytes(*key.last_chunk().unwrap());
             self.1.borrow_mut().push(number);
             Ok((number <= self.0).then(|| page::encode(&[number as u8; 4])))
         }
+    }
+
+    fn file_of_pages(page_count: u32) -> File {
+        let entry = StoredDatabase {
+            page_bytes: 4,
+            page_count,
+            ..StoredDatabase::default()
+        };
+        File::of_database(&DatabaseId::new(0, "ada", "shop"), &entry)
     }
 
     fn read(file: &mut File, stored: &Stored, offset: usize, length: usize) -> Vec<u8> {
@@ -330,7 +331,7 @@ mod tests {
     #[test]
     fn pages_are_read_where_they_lie_and_written_over_what_is_stored() {
         let stored = Stored(3, RefCell::default());
-        let mut file = File::pages(b"p".to_vec(), 4, 3);
+        let mut file = file_of_pages(3);
         assert_eq!(read(&mut file, &stored, 4, 4), [2; 4]);
         assert_eq!(read(&mut file, &stored, 2, 4), [1, 1, 2, 2]);
         assert_eq!(read(&mut file, &stored, 10, 9), [3, 3], "up to the end");
@@ -366,7 +367,7 @@ mod tests {
     #[test]
     fn the_first_pages_are_fetched_once() {
         let stored = Stored(40, RefCell::default());
-        let mut file = File::pages(b"p".to_vec(), 4, 40);
+        let mut file = file_of_pages(40);
         for _ in 0..3 {
             read(&mut file, &stored, 0, 3);
             read(&mut file, &stored, 0, 4);
@@ -388,7 +389,7 @@ mod tests {
     #[test]
     fn a_page_that_is_missing_is_a_fault_of_the_node() {
         let stored = Stored(1, RefCell::default());
-        let mut file = File::pages(b"p".to_vec(), 4, 2);
+        let mut file = file_of_pages(2);
         assert!(file.read(&stored, 4, &mut [0; 4]).is_err());
         assert_eq!(
             file.take_fault().unwrap().message,

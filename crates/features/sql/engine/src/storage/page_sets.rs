@@ -1,5 +1,5 @@
-//! Replaces a whole database with one small write: its new pages are first staged as another set,
-//! and then its entry switches to that set.
+//! Changes any number of a database's pages with one small write: the new pages are first staged as
+//! another set, and then the entry switches to that set, or names it as its delta.
 //!
 //! [`cirrus_kv::page_sets`] has the life cycle of these sets. This module says where a database's
 //! sets lie, and switches its entry between them.
@@ -8,16 +8,20 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use cirrus_kv::page_sets::{self, Stageable};
+use cirrus_kv::tables::database_pages::pages_of;
 use cirrus_kv::{Transaction, effect};
-use cirrus_proto::internal::v1::{DatabaseStage, SqlChange, StoredDatabase, SweepOutcome, Table};
+use cirrus_proto::internal::v1::{
+    DatabaseStage, SqlChange, StagedPages, StoredDatabase, StoredDelta, SweepOutcome, Table,
+};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use crate::sqlite::file::Written;
+use crate::storage::delta::merge_delta;
 use crate::storage::keys::{
     UNUSED_SETS, entry_key, page_key, page_prefix, past, set_of_record, set_record_key,
 };
-use crate::storage::stored::{Stored, entry, store};
+use crate::storage::stored::{Changes, Stored, entry, store};
 use crate::{DatabaseId, Databases};
 
 /// The name of a set of a database's pages. Its owner is the database's entry.
@@ -74,6 +78,14 @@ impl Stageable for DatabaseSet {
         let end = Bytes::from(past(&prefix));
         Ok(Some(start..end))
     }
+
+    fn merge(&self, transaction: &mut Transaction<'_>) -> Result<u32, Failure> {
+        let delta = entry(transaction, &self.database)?.and_then(|present| present.delta);
+        if delta.is_none_or(|delta| delta.page_set != self.id) {
+            return Ok(0);
+        }
+        Ok(merge_delta(transaction, &self.database)?.removed)
+    }
 }
 
 impl Databases {
@@ -84,8 +96,7 @@ impl Databases {
         &self,
         transaction: &mut Transaction<'_>,
         (id, set): (&DatabaseId, u64),
-        first_page: u32,
-        pages: &[Bytes],
+        part: &StagedPages,
     ) -> Result<(), Failure> {
         id.check(self.limits())?;
         let set = DatabaseSet::new(id, set);
@@ -96,16 +107,25 @@ impl Databases {
         };
 
         let not_staged = || Failure::new(Reason::NotReady, DatabaseSet::NOT_STAGED);
-        if first_page.checked_sub(1) != Some(staged_pages) {
+        if part.first_page.checked_sub(1) != Some(staged_pages) {
             return Err(not_staged());
         }
-        let added_pages = u32::try_from(pages.len()).map_err(|_| not_staged())?;
+        let added_pages = u32::try_from(part.pages.len()).map_err(|_| not_staged())?;
         let page_count = staged_pages
             .checked_add(added_pages)
             .ok_or_else(not_staged)?;
 
+        let mut numbers = part.numbers.clone();
+        if numbers.is_empty() {
+            numbers.extend(part.first_page..=page_count);
+        }
+        if numbers.len() != part.pages.len() {
+            let problem = "must have one number for each page";
+            return Err(Failure::invalid_internal_field("numbers", problem));
+        }
+
         let prefix = page_prefix(id, set.id);
-        let effects = (first_page..=page_count).zip(pages).map(|(number, page)| {
+        let effects = numbers.into_iter().zip(&part.pages).map(|(number, page)| {
             effect::put(Table::Objects, page_key(&prefix, number), page.clone())
         });
         page_sets::stage(&set, effects, page_count, transaction)
@@ -127,9 +147,11 @@ impl Databases {
         let present_version = present.as_ref().map_or(0, |present| present.schema_version);
         let is_upgrade = after.schema_version > present_version;
 
-        // A small change carries its pages. A large one has staged the whole database as another
-        // set.
-        let stored = if after.page_set == present_set {
+        // A small change carries its pages. A large one has staged a delta, or the whole database.
+        let stored = if let Some(delta) = after.delta.clone() {
+            self.pool.close(id);
+            publish_delta(transaction, id, present.as_ref(), after, &delta)?
+        } else if after.page_set == present_set {
             if let Some(present) = &present {
                 // This keeps the connection usable beyond the change.
                 self.pool.note_stored(id, present);
@@ -180,6 +202,8 @@ impl Databases {
             let switched = StoredDatabase {
                 page_set: set.id,
                 changed_at_ms: transaction.now_ms(),
+                delta: None,
+                is_from_merge: false,
                 ..restored.clone()
             };
             transaction.write(Table::Objects, key, switched.encode_to_vec().into())?;
@@ -193,6 +217,33 @@ impl Databases {
         }
         Ok(())
     }
+}
+
+/// Stores the entry `after`, with which a database uses the staged pages of its `delta`.
+fn publish_delta(
+    transaction: &mut Transaction<'_>,
+    id: &DatabaseId,
+    present: Option<&StoredDatabase>,
+    mut after: StoredDatabase,
+    delta: &StoredDelta,
+) -> Result<Stored, Failure> {
+    if present.is_none_or(|present| present.delta.is_some()) {
+        let problem = "a delta needs a database whose earlier delta has been merged";
+        return Err(Failure::bug(problem));
+    }
+
+    let set = DatabaseSet::new(id, delta.page_set);
+    let pages = pages_of(delta).count();
+    page_sets::publish(&set, pages as u32, transaction)?;
+    page_sets::retire(&set, transaction)?;
+
+    let mut changes = Changes::default();
+    changes.add_entry(id, &mut after, transaction.now_ms());
+    changes.write(transaction)?;
+    Ok(Stored {
+        pages,
+        ..Stored::default()
+    })
 }
 
 /// Fails unless a database is as it was when its private copy was made. `None` means that it does
@@ -255,7 +306,7 @@ pub fn is_live(entry: &StoredDatabase) -> bool {
     )
 }
 
-/// Deletes some pages of sets that were replaced or abandoned.
+/// Merges a part of a delta, or deletes some pages of sets that were replaced or abandoned.
 pub fn sweep_page_sets(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     page_sets::sweep::<DatabaseSet>(transaction)
 }

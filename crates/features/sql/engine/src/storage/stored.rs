@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use cirrus_kv::Transaction;
 pub use cirrus_kv::tables::database_keys::decode_entry;
+use cirrus_kv::tables::database_pages::PageKeys;
 use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
@@ -12,7 +13,7 @@ use prost::Message;
 use crate::DatabaseId;
 use crate::sqlite::file::Written;
 use crate::sqlite::running::Reads;
-use crate::storage::keys::{entry_key, page_key, page_prefix};
+use crate::storage::keys::entry_key;
 use crate::storage::page;
 
 /// What a request has changed in the stored database.
@@ -113,9 +114,13 @@ pub(crate) fn store(
     written: &Written,
     generation: Option<u64>,
 ) -> Result<(u64, Stored), Failure> {
+    // A merge may have moved pages since the request has read its entry.
+    entry.delta = before.and_then(|before| before.delta.clone());
+    entry.is_from_merge = before.is_some_and(|before| before.is_from_merge);
+
     let stored_count = before.map_or(0, |before| before.page_count);
-    let prefix = page_prefix(id, entry.page_set);
-    let mut changes = changed_pages(transaction, &prefix, stored_count, written)?;
+    let keys = PageKeys::new(id, &entry);
+    let mut changes = changed_pages(transaction, &keys, stored_count, written)?;
     let pages = changes.writes.len();
 
     entry.page_count = written.page_count;
@@ -154,13 +159,13 @@ pub(crate) fn store(
 /// after the new end. `stored_count` is the number of stored pages.
 fn changed_pages(
     transaction: &Transaction<'_>,
-    prefix: &[u8],
+    keys: &PageKeys,
     stored_count: u32,
     written: &Written,
 ) -> Result<Changes, Failure> {
     let mut changes = Changes::default();
     for (&number, page) in &written.pages {
-        let key = page_key(prefix, number);
+        let key = keys.key(number);
         let old = match written.stored.get(&number) {
             Some(stored) => Some(stored.clone()),
             None if number <= stored_count => transaction.read(Table::Objects, &key)?,
@@ -173,7 +178,7 @@ fn changed_pages(
     }
 
     for number in written.page_count + 1..=stored_count {
-        changes.add_removal(transaction, page_key(prefix, number))?;
+        changes.add_removal(transaction, keys.key(number))?;
     }
     Ok(changes)
 }
@@ -228,6 +233,7 @@ impl Changes {
     pub(crate) fn add_entry(&mut self, id: &DatabaseId, entry: &mut StoredDatabase, now_ms: u64) {
         entry.stored_bytes = entry.stored_bytes.saturating_add_signed(self.stored_bytes);
         entry.changed_at_ms = now_ms;
+        entry.is_from_merge = false;
 
         let encoded = Bytes::from(entry.encode_to_vec());
         self.add(entry_key(id).into(), None, Some(encoded));

@@ -10,6 +10,7 @@ use std::fmt;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use cirrus_kv::tables::database_pages::PageKeys;
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase};
 use cirrus_proto::limits::SqlLimits;
@@ -63,10 +64,10 @@ pub fn export(
     let reads = Committed(view);
     let entry = live_entry(&reads, id)?.ok_or_else(|| not_found(id))?;
 
-    let prefix = page_prefix(id, entry.page_set);
+    let keys = PageKeys::new(id, &entry);
     let mut page = vec![0; entry.page_bytes as usize];
     for number in 1..=entry.page_count {
-        let is_decoded = match reads.get(&page_key(&prefix, number))? {
+        let is_decoded = match reads.get(&keys.key(number))? {
             Some(stored) => page::decode(&stored, &mut page),
             None => false,
         };

@@ -6,6 +6,7 @@ mod basics;
 mod bounded;
 mod connections;
 mod copies;
+mod deltas;
 mod functions;
 mod generated;
 mod hostile;

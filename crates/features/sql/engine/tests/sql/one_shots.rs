@@ -156,8 +156,7 @@ impl Server {
             pool.keep(idle);
         }
         if commits && let (Some(change), _) = copy.finish() {
-            let unused_page_set = 0;
-            let change = change.into_message(unused_page_set);
+            let change = change.into_message();
             self.shard
                 .commit(|databases, transaction| databases.commit(transaction, &book(), &change))
                 .unwrap();

@@ -6,12 +6,12 @@ use std::sync::atomic::AtomicBool;
 
 use cirrus_kv::{MemoryShard, Transaction};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::Table;
+use cirrus_proto::internal::v1::{SqlChange, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlConnection, SqlMigration, SqlPutSchemaRequest};
 use cirrus_sql::{
     Cell, DatabaseId, Databases, Executed, PrivateCopy, Request, ResultSet, Schema, SphivedbConfig,
-    Statement, next_version,
+    StagedChange, Statement, merge_delta, next_version,
 };
 
 pub(crate) struct Shard {
@@ -92,11 +92,44 @@ impl Shard {
 
         let (change, _temporary_tables) = copy.finish();
         if let Some(change) = change {
-            let unused_page_set = 0;
-            let message = change.into_message(unused_page_set);
+            let message = change.into_message();
             self.commit(|databases, transaction| databases.commit(transaction, id, &message))?;
         }
         Ok(result)
+    }
+
+    /// Runs a statement on a private copy of the [`book`], and stages its pages unless they fit into
+    /// a write set of this size.
+    pub(crate) fn prepare(&mut self, sql: &str, write_set_bytes: usize) -> SqlChange {
+        let snapshot = Arc::new(self.memory.view.clone());
+        let mut copy = PrivateCopy::open(snapshot, book(), AMPLE, 0).unwrap();
+        copy.run(&Statement::new(sql), false, &AtomicBool::new(false))
+            .unwrap();
+        let change = copy.finish().0.unwrap();
+        if change.fits(write_set_bytes) {
+            return change.into_message();
+        }
+
+        let contents = change.cheapest_staging(write_set_bytes);
+        let mut change = StagedChange::new(change, contents).unwrap();
+        let mut needs_merge = change.needs_merge();
+        while needs_merge {
+            let merged = self.commit(|_, transaction| merge_delta(transaction, &book()));
+            needs_merge = merged.unwrap().more;
+        }
+
+        let set = rand::random();
+        while let Some(part) = change.next_part(write_set_bytes).unwrap() {
+            self.commit(|databases, transaction| {
+                databases.stage(transaction, (&book(), set), &part)
+            })
+            .unwrap();
+        }
+        change.into_message(set)
+    }
+
+    pub(crate) fn commit_change(&mut self, change: &SqlChange) -> Result<(), Failure> {
+        self.commit(|databases, transaction| databases.commit(transaction, &book(), change))
     }
 
     /// Runs statements on one private copy, which keeps temporary objects, and stores nothing.

@@ -168,8 +168,7 @@ impl Node {
 
         let idle = copy.take_idle_connection();
         if let (Some(change), _) = copy.finish() {
-            let unused_page_set = 0;
-            let change = change.into_message(unused_page_set);
+            let change = change.into_message();
             self.shard
                 .commit(|databases, transaction| databases.commit(transaction, id, &change))?;
         }

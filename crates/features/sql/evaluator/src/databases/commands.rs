@@ -599,12 +599,14 @@ impl SqlCommands {
                 // across shards that has locked the user.
                 transaction.read(pb::Table::Objects, &cirrus_sql::entry_key(&id))?;
             }
-            Step::Stage(part) => self.databases()?.stage(
-                transaction,
-                (&id, command.page_set),
-                part.first_page,
-                &part.pages,
-            )?,
+            Step::Stage(part) => {
+                self.databases()?
+                    .stage(transaction, (&id, command.page_set), part)?
+            }
+            Step::Merge(_) => {
+                let outcome = cirrus_sql::merge_delta(transaction, &id)?;
+                return Ok(reply::Kind::Sweep(outcome));
+            }
             Step::Change(change) => {
                 self.check_not_withdrawn(&id, change, transaction)?;
                 self.measured(RequestKind::Commit, transaction, |this, transaction| {

@@ -59,12 +59,7 @@ impl DatabaseEngine for SqlCommands {
         match &command.step {
             Some(Step::Stage(part)) => {
                 let id = database_of_user(part.database.as_ref(), &command.user)?;
-                databases.stage(
-                    transaction,
-                    (&id, command.token),
-                    part.first_page,
-                    &part.pages,
-                )?;
+                databases.stage(transaction, (&id, command.token), part)?;
             }
             Some(Step::Publish(restored)) => {
                 for database in &restored.databases {

@@ -54,6 +54,7 @@ mod large;
 mod last_exchange;
 mod request;
 mod server_connection;
+mod staged_set;
 mod target;
 mod transaction;
 

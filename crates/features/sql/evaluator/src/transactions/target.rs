@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cirrus_auth::{Action, Resource};
 use cirrus_diagnosis::{Registration, listing};
-use cirrus_evaluator::{Claim, pause_after_part, without_effect};
+use cirrus_evaluator::{Claim, without_effect};
 use cirrus_kv::transactions::Footprint;
 use cirrus_limiter::{Permit, Tenant};
 use cirrus_platform::chance::Seed;
@@ -22,13 +22,13 @@ use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
 use prost::Message as _;
 use tokio::time::Instant;
 
+use super::staged_set::StagedSet;
 use crate::context::SqlContext;
 use crate::databases::messages::database_message;
 use crate::databases::schema_of;
 
 /// A waiter gives up this long before its deadline, so that its client learns why.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A simulation's databases are small, so one of this many changes is staged all the same.
 const SIMULATED_STAGING_INTERVAL: u64 = 4;
 
@@ -288,7 +288,7 @@ impl Target {
     /// has its place in the log.
     pub(super) async fn commit(
         &self,
-        mut change: PendingChange,
+        change: PendingChange,
         unlocks: Option<&LocalLock>,
         commit_id: &CommitId,
         reply: Option<reply::Kind>,
@@ -302,16 +302,17 @@ impl Target {
 
         // This must outlive the last step, since dropping it discards pages that are not in use.
         let staged_set;
-        if needs_staging {
-            change = self.check_quota(change).await?;
+        let message = if needs_staging {
             staged_set = StagedSet {
                 target: self.clone(),
                 page_set,
             };
-            change = staged_set.stage(change, write_set_bytes).await?;
-        }
+            staged_set.stage(change).await?
+        } else {
+            change.into_message()
+        };
 
-        let step = Step::Change(Box::new(change.into_message(page_set)));
+        let step = Step::Change(Box::new(message));
         let Some(lock) = unlocks else {
             return self.send(step, commit_id, reply).await;
         };
@@ -324,26 +325,16 @@ impl Target {
     }
 
     /// Checks a large change against the user's storage quota, so that no pages are replicated for
-    /// a commit that the executor would refuse. Returns the change unmodified. Upgrades are exempt.
-    async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
-        let limit_bytes = self.context.node.rights.quota_bytes(&self.id.user);
+    /// a commit that the executor would refuse. Upgrades are exempt.
+    pub(super) fn check_quota(&self, growth_bytes: i64) -> Result<(), Failure> {
+        let node = &self.context.node;
+        let limit_bytes = node.rights.quota_bytes(&self.id.user);
         let has_quota = limit_bytes > 0;
         if !has_quota || self.is_upgrade() {
-            return Ok(change);
+            return Ok(());
         }
-
-        let check = move |target: &Target| {
-            let growth_bytes = change.staged_growth_bytes()?;
-            let stored = &target.context.node.stored;
-            stored.check_growth(
-                target.shard.id(),
-                &target.id.user,
-                growth_bytes,
-                limit_bytes,
-            )?;
-            Ok(change)
-        };
-        self.blocking(check).await
+        node.stored
+            .check_growth(self.shard.id(), &self.id.user, growth_bytes, limit_bytes)
     }
 
     /// Records in the database's entry why its upgrade has failed.
@@ -380,7 +371,7 @@ impl Target {
     }
 
     /// Returns a message with the fields that all steps have.
-    fn step_message(&self, step: Step) -> SqlCommit {
+    pub(super) fn step_message(&self, step: Step) -> SqlCommit {
         SqlCommit {
             database: Some(database_message(&self.id)),
             step: Some(step),
@@ -403,68 +394,5 @@ fn stored_reply(executed: Executed) -> Option<reply::Kind> {
     match executed.reply.kind {
         Some(reply::Kind::Done(_)) => None,
         kind => kind,
-    }
-}
-
-/// Pages that are being staged. However their commit ends, they are deleted unless the database
-/// uses them.
-struct StagedSet {
-    target: Target,
-    page_set: u64,
-}
-
-impl StagedSet {
-    /// Replicates all pages of the changed database, with one command for each part. Returns the
-    /// rest of the change, which only switches the database to the staged pages.
-    async fn stage(
-        &self,
-        mut change: PendingChange,
-        write_set_bytes: usize,
-    ) -> Result<PendingChange, Failure> {
-        let target = &self.target;
-        loop {
-            let take_part = move |_: &Target| {
-                let part = change.next_part(write_set_bytes)?;
-                Ok((part, change))
-            };
-            let (part, remainder) = target.blocking(take_part).await?;
-            change = remainder;
-            let Some(part) = part else {
-                return Ok(change);
-            };
-
-            let shares = &target.context.node.shares;
-            shares.charge_bytes(target.claim(), part.encoded_len(), true);
-
-            let began = Instant::now();
-            let command = self.command(Step::Stage(part));
-            target.shard.execute(command, target.deadline).await?;
-            pause_after_part(began).await;
-        }
-    }
-
-    /// Builds the command for a step on this page set. It is the cluster's own command, since the
-    /// pages count towards a quota only once the database uses them.
-    fn command(&self, step: Step) -> Command {
-        let commit = SqlCommit {
-            page_set: self.page_set,
-            ..self.target.step_message(step)
-        };
-        Command::own(Kind::SqlCommit(Box::new(commit)))
-    }
-}
-
-impl Drop for StagedSet {
-    fn drop(&mut self) {
-        let shard = self.target.shard.clone();
-        let command = self.command(Step::Discard(Done {}));
-
-        // If this fails, the leader deletes the pages later, as abandoned ones.
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move {
-                let deadline = Instant::now() + DISCARD_TIMEOUT;
-                shard.execute(command, deadline).await
-            });
-        }
     }
 }
