@@ -63,7 +63,7 @@ pub use hex::{from_hex, hex};
 pub use reason::{Advice, PROCEDURE_CODES, Reason, code_name};
 pub use redis_batch::is_redis_batch;
 pub use request_shape::{check_link_message, expect_operations};
-pub use rpc::{ListedRpc, RPCS, Rpc};
+pub use rpc::{ListedRpc, PipelineFields, RPCS, Rpc};
 pub use shard_map::{CATALOG_SHARD, SHARDS_MAX, ShardMap};
 pub use time::{time, time_with_ms};
 pub use unsent::was_never_sent;

@@ -10,6 +10,17 @@ pub trait Rpc: Message + Clone + 'static {
     const NAME: &'static str;
     /// The path in HTTP, such as "/cirrus.v1.KeyValue/Get".
     const PATH: &'static str;
+    /// `None` if `KeyValue.Pipeline` cannot carry this request.
+    const PIPELINE_FIELDS: Option<PipelineFields>;
+}
+
+/// The numbers of a method's fields in the messages of a pipeline.
+#[derive(Clone, Copy, Debug)]
+pub struct PipelineFields {
+    /// In `PipelineRequest`.
+    pub request: u32,
+    /// In `PipelineResponse`.
+    pub response: u32,
 }
 
 /// An entry of [`RPCS`].

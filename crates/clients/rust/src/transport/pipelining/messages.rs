@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes};
 use cirrus_proto::codec::framing::{self, PREFIX_BYTES, UNCOMPRESSED};
 use cirrus_proto::v1::{self, Unordered};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, PipelineFields, Reason};
 use prost::encoding::{self, DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message};
 use tonic::Code;
@@ -27,39 +27,12 @@ const RESPONSE_FIELDS: RangeInclusive<u32> = 2..=11;
 /// The memory that the buffer for answers keeps after a large one, in bytes.
 const KEPT_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The numbers of a method's fields in `PipelineRequest` and `PipelineResponse`.
-#[derive(Clone, Copy)]
-pub(super) struct Fields {
-    request: u32,
-    pub(super) response: u32,
-}
-
-impl Fields {
-    /// Returns `None` if a pipeline cannot carry the requests to this gRPC path.
-    #[inline]
-    pub(super) fn of_path(path: &str) -> Option<Fields> {
-        let fields = |request, response| Some(Fields { request, response });
-        match path {
-            "/cirrus.v1.KeyValue/Get" => fields(2, 2),
-            "/cirrus.v1.KeyValue/Put" => fields(3, 3),
-            "/cirrus.v1.KeyValue/Delete" => fields(4, 4),
-            "/cirrus.v1.KeyValue/Increment" => fields(5, 5),
-            "/cirrus.v1.KeyValue/Batch" => fields(6, 6),
-            "/cirrus.v1.KeyValue/Transact" => fields(7, 7),
-            "/cirrus.v1.Procedures/Call" => fields(8, 9),
-            "/cirrus.v1.Sql/Execute" => fields(9, 10),
-            "/cirrus.v1.Sql/Query" => fields(10, 11),
-            _ => None,
-        }
-    }
-}
-
 /// Appends an unordered request, with gRPC's prefix.
 pub(super) fn write_request(
     buffer: &mut Vec<u8>,
     id: u64,
     request: &impl Message,
-    fields: Fields,
+    fields: PipelineFields,
     timeout: Duration,
 ) {
     // 0 would stand for the node's default.
@@ -196,7 +169,7 @@ mod tests {
     }
 
     fn check_fields<R: Rpc + Default>(wrap: fn(R) -> Request, response: Response) {
-        let fields = Fields::of_path(R::PATH).unwrap();
+        let fields = R::PIPELINE_FIELDS.unwrap();
         let mut written = Vec::new();
         write_request(&mut written, 7, &R::default(), fields, Duration::ZERO);
 

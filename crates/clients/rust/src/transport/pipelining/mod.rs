@@ -12,10 +12,9 @@ mod stream;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cirrus_proto::Rpc;
+use cirrus_proto::{PipelineFields, Rpc};
 use parking_lot::Mutex;
 
-use self::messages::Fields;
 pub(crate) use self::queue::PendingAnswer;
 use self::stream::SharedStream;
 use crate::transport::connection::Connection;
@@ -35,7 +34,7 @@ pub(crate) struct Pipelining {
 pub(crate) struct Candidate<'a, R> {
     pipelining: &'a Pipelining,
     request: &'a R,
-    fields: Fields,
+    fields: PipelineFields,
     /// The number of other candidates that were under way when this one came.
     company: usize,
 }
@@ -43,7 +42,7 @@ pub(crate) struct Candidate<'a, R> {
 impl Pipelining {
     /// Counts an attempt. Returns `None` if the stream cannot carry its request.
     pub(crate) fn enter<'a, R: Rpc>(&'a self, request: &'a R) -> Option<Candidate<'a, R>> {
-        let fields = Fields::of_path(R::PATH)?;
+        let fields = R::PIPELINE_FIELDS?;
         if request.encoded_len() > queue::REQUEST_BYTES_MAX {
             return None;
         }

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_proto::PipelineFields;
 use cirrus_proto::limits::Limits;
 use http::HeaderValue;
 use prost::Message;
 use tokio::sync::oneshot;
 use tonic::Code;
 
-use super::messages::{Envelope, Fields, write_request};
+use super::messages::{Envelope, write_request};
 use crate::transport::attempt::Answer;
 use crate::transport::policy::AttemptError;
 
@@ -34,7 +35,7 @@ impl Queue {
     pub(super) fn push(
         &mut self,
         request: &impl Message,
-        fields: Fields,
+        fields: PipelineFields,
         timeout: Duration,
     ) -> Option<PendingAnswer> {
         let id = self.take_free_id()?;
@@ -97,7 +98,7 @@ fn tell(waiter: oneshot::Sender<Outcome>, outcome: Outcome) {
 /// The answer to a request on the stream. Dropping this does not stop the node's work on it.
 pub(crate) struct PendingAnswer {
     outcome: oneshot::Receiver<Outcome>,
-    fields: Fields,
+    fields: PipelineFields,
 }
 
 impl PendingAnswer {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::v1::PipelineRequest;
-use cirrus_proto::{Reason, Rpc as _, UNORDERED_METADATA};
+use cirrus_proto::{PipelineFields, Reason, Rpc as _, UNORDERED_METADATA};
 use h2::{RecvStream, SendStream};
 use parking_lot::Mutex;
 use prost::Message;
@@ -16,7 +16,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::messages::{AnswerReader, Fields};
+use super::messages::AnswerReader;
 use super::queue::{PendingAnswer, Queue};
 use crate::Authorization;
 use crate::transport::attempt::within;
@@ -82,7 +82,7 @@ impl SharedStream {
     pub(super) fn send(
         &self,
         request: &impl Message,
-        fields: Fields,
+        fields: PipelineFields,
         timeout: Duration,
     ) -> Option<PendingAnswer> {
         if self.authorization.version() != self.authorization_version {
