@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::json::{array, object_with_bytes, pair_to_json};
+use crate::json::{PairJson, array, object_with_bytes};
 use crate::json_object;
 use crate::v1::{Change, ChangedDatabase, ChangedKey, RequestId};
 
@@ -68,7 +68,7 @@ fn key_to_json(changed: &ChangedKey) -> Value {
         Some(pair) if changed.removed => object_with_bytes("key", &pair.key).into(),
         Some(pair) => {
             let keys_only = false;
-            pair_to_json(pair, keys_only)
+            serde_json::json!(PairJson { pair, keys_only })
         }
         None => object_with_bytes("key", &[]).into(),
     };

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use cirrus_client::json::{pair_to_json, to_json};
+use cirrus_client::json::{PairJson, to_json};
 use cirrus_client::v1::{
     KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule, SqlDatabaseInfo,
     SqlListRequest, SqlRolloutState, SqlSchema, ValueType,
@@ -211,8 +211,13 @@ impl Export {
             .map(|pair| async { key_lines(&client, pair?).await })
             .buffered(KEYS_AT_ONCE);
         while let Some(lines) = keys.try_next().await? {
-            for line in lines {
-                self.write(&line)?;
+            match lines {
+                KeyLines::String(pair) => self.write(&StringLine::of(&pair))?,
+                KeyLines::Collection(lines) => {
+                    for line in &lines {
+                        self.write(line)?;
+                    }
+                }
             }
         }
         Ok(())
@@ -445,15 +450,34 @@ fn schedule_line(schedule: Schedule) -> Line {
     }
 }
 
+/// What an export has of one key.
+enum KeyLines {
+    String(KeyValuePair),
+    Collection(Vec<Line>),
+}
+
+/// The line of a key with a plain value: that of a scan, with a type.
+#[derive(Serialize)]
+struct StringLine<'a> {
+    #[serde(flatten)]
+    pair: PairJson<'a>,
+    r#type: &'static str,
+}
+
+impl StringLine<'_> {
+    fn of(pair: &KeyValuePair) -> StringLine<'_> {
+        let keys_only = false;
+        StringLine {
+            pair: PairJson { pair, keys_only },
+            r#type: "key",
+        }
+    }
+}
+
 /// Returns the lines of a key. A collection's elements are fetched, since a scan lacks them.
-async fn key_lines(
-    client: &Client,
-    pair: KeyValuePair,
-) -> Result<Vec<serde_json::Value>, CommandError> {
+async fn key_lines(client: &Client, pair: KeyValuePair) -> Result<KeyLines, CommandError> {
     if pair.value_type() == ValueType::STRING {
-        let mut line = pair_to_json(&pair, false);
-        line["type"] = "key".into();
-        return Ok(vec![line]);
+        return Ok(KeyLines::String(pair));
     }
 
     let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command, None).await?);
@@ -468,15 +492,14 @@ async fn key_lines(
     let of = parts.len();
     let mut lines = Vec::new();
     for (number, commands) in (1..).zip(parts) {
-        let line = Line::Collection {
+        lines.push(Line::Collection {
             key: Text(pair.key.clone()),
             expires_at_ms: pair.expires_at_ms,
             commands,
             part: (of > 1).then_some(Part { number, of }),
-        };
-        lines.push(serde_json::json!(line));
+        });
     }
-    Ok(lines)
+    Ok(KeyLines::Collection(lines))
 }
 
 /// Estimates a command's size in a line, where each word also has two quotes and a comma.

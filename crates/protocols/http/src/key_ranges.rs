@@ -1,14 +1,13 @@
 //! Lists, counts and deletes ranges of keys over HTTP.
 
-use std::convert::Infallible;
-
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use cirrus_proto::json::{insert_bytes, pair_to_json};
+use cirrus_proto::json::{PairJson, insert_bytes};
 use cirrus_proto::v1::{DeleteRangeRequest, ScanRequest};
 use cirrus_proto::{Failure, from_hex, hex};
 use futures::StreamExt as _;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::conditions::refuse_conditions;
@@ -34,23 +33,29 @@ pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
     parameters.end()?;
 
     let pages = request.serve(operation).await?;
-    let lines = pages.map(move |page| {
-        let page = match page {
-            Ok(page) => page,
-            Err(failure) => return format!("{}\n", json!({ "error": problem::object(&failure) })),
-        };
-
-        let mut lines = String::new();
-        for pair in &page.pairs {
-            lines += &format!("{}\n", pair_to_json(pair, keys_only));
+    let parts = pages.map(move |page| -> serde_json::Result<Vec<u8>> {
+        let mut lines = Vec::new();
+        match page {
+            Ok(page) => {
+                for pair in &page.pairs {
+                    push_line(&mut lines, &PairJson { pair, keys_only })?;
+                }
+                if wants_cursor && !page.cursor.is_empty() {
+                    push_line(&mut lines, &cursor_object(&page.cursor))?;
+                }
+            }
+            Err(failure) => push_line(&mut lines, &json!({ "error": problem::object(&failure) }))?,
         }
-        if wants_cursor && !page.cursor.is_empty() {
-            lines += &format!("{}\n", cursor_object(&page.cursor));
-        }
-        lines
+        Ok(lines)
     });
-    let body = Body::from_stream(lines.map(Ok::<_, Infallible>));
+    let body = Body::from_stream(parts);
     Ok(([(CONTENT_TYPE, "application/x-ndjson")], body).into_response())
+}
+
+fn push_line(lines: &mut Vec<u8>, object: &impl Serialize) -> serde_json::Result<()> {
+    serde_json::to_writer(&mut *lines, object)?;
+    lines.push(b'\n');
+    Ok(())
 }
 
 pub(super) async fn count(mut request: ApiRequest) -> Result<Response, Problem> {

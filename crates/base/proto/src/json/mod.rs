@@ -3,8 +3,11 @@
 mod arguments;
 mod messages;
 mod object;
+mod pair;
 pub mod sql;
 mod surrogates;
+
+use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -13,9 +16,10 @@ use serde_json::{Map, Number, Value};
 
 pub use self::arguments::{JsonArgument, resolve_arguments};
 pub use self::object::{ToJson, array, joined, null_if_unset};
+pub use self::pair::PairJson;
 pub use self::surrogates::replace_lone_surrogates;
 use crate::v1::lua_value::Kind;
-use crate::v1::{KeyValuePair, LuaMap, LuaValue};
+use crate::v1::{LuaMap, LuaValue};
 
 /// Bytes that are not UTF-8 become an object with only this field, which contains them as base64.
 const BASE64: &str = "base64";
@@ -135,13 +139,19 @@ pub fn count_values(json: &[u8]) -> usize {
 /// Adds bytes to an object: as text under `name` if they are UTF-8, otherwise as base64 under
 /// `name_base64`.
 pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    let (name, text) = field_of_bytes(name, bytes);
+    object.insert(name.into_owned(), Value::from(text));
+}
+
+/// Returns the name and the text of the field that [`insert_bytes`] adds.
+fn field_of_bytes<'a>(name: &'a str, bytes: &'a [u8]) -> (Cow<'a, str>, Cow<'a, str>) {
     match std::str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.to_owned(), Value::from(text)),
-        Err(_) => object.insert(
-            format!("{name}_{BASE64}"),
-            Value::from(BASE64_STANDARD.encode(bytes)),
+        Ok(text) => (name.into(), text.into()),
+        Err(_) => (
+            format!("{name}_{BASE64}").into(),
+            BASE64_STANDARD.encode(bytes).into(),
         ),
-    };
+    }
 }
 
 /// Returns an object whose only field has these bytes, as in [`insert_bytes`].
@@ -149,20 +159,6 @@ pub fn object_with_bytes(name: &str, bytes: &[u8]) -> Map<String, Value> {
     let mut object = Map::new();
     insert_bytes(&mut object, name, bytes);
     object
-}
-
-/// Converts a key and its value to the JSON object that a scan returns for them.
-pub fn pair_to_json(pair: &KeyValuePair, keys_only: bool) -> Value {
-    let mut object = object_with_bytes("key", &pair.key);
-    if pair.value_type() != crate::v1::ValueType::STRING {
-        object.insert("value_type".to_owned(), pair.value_type().name().into());
-    } else if !keys_only {
-        insert_bytes(&mut object, "value", &pair.value);
-    }
-    object.insert("version".to_owned(), Value::from(pair.version));
-    object.insert("expires_at_ms".to_owned(), Value::from(pair.expires_at_ms));
-    object.insert("flags".to_owned(), Value::from(pair.flags));
-    Value::from(object)
 }
 
 /// Formats a map's key as text. Bytes that are not UTF-8 are escaped, as in `\xff`, so that

@@ -4,10 +4,10 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use cirrus_client::Result;
-use cirrus_client::json::{object_with_bytes, pair_to_json};
+use cirrus_client::json::{PairJson, object_with_bytes};
 use cirrus_client::v1::{KeyValuePair, ScanRequest, ValueType};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::arguments::{Format, Global, RangeArgs, ScanArgs};
 use crate::failure::Outcome;
@@ -33,7 +33,11 @@ pub(crate) async fn run(global: &Global, arguments: ScanArgs) -> Outcome {
     let exit_code = match global.output {
         Format::Table => print_tables(page, arguments.keys_only).await?,
         Format::Json => {
-            print_array(page.map_ok(|pair| pair_to_json(&pair, arguments.keys_only))).await?
+            let keys_only = arguments.keys_only;
+            print_array(page, |out, pair| {
+                serde_json::to_writer(out, &PairJson { pair, keys_only })
+            })
+            .await?
         }
     };
 
@@ -121,16 +125,18 @@ fn row(pair: &KeyValuePair, keys_only: bool) -> Vec<String> {
     cells
 }
 
-/// Prints values as one JSON array, one element per line, as they arrive. After an error, the
-/// array is incomplete.
-pub(super) async fn print_array(
-    mut elements: impl Stream<Item = Result<Value>> + Unpin,
+/// Prints one JSON array, one element per line, as they arrive. After an error, the array is
+/// incomplete.
+pub(super) async fn print_array<T>(
+    mut elements: impl Stream<Item = Result<T>> + Unpin,
+    write_json: impl Fn(&mut io::BufWriter<io::Stdout>, &T) -> serde_json::Result<()>,
 ) -> Outcome {
     let mut stdout = io::BufWriter::new(io::stdout());
     let mut is_empty = true;
     while let Some(element) = elements.try_next().await? {
         let separator = if is_empty { "[\n" } else { ",\n" };
-        write!(stdout, "{separator}{element}")?;
+        stdout.write_all(separator.as_bytes())?;
+        write_json(&mut stdout, &element).map_err(io::Error::from)?;
         is_empty = false;
     }
 

@@ -16,8 +16,9 @@ use crate::output::{self, argument_bytes, shell_cell};
 pub(crate) async fn list(global: &Global) -> Outcome {
     let mut users = global.client().await?.list_users();
     if global.output == Format::Json {
-        let elements = users.map_ok(|user| object_with_bytes("user", &user).into());
-        return super::scan::print_array(elements).await;
+        let elements = users.map_ok(|user| object_with_bytes("user", &user));
+        return super::scan::print_array(elements, |out, user| serde_json::to_writer(out, user))
+            .await;
     }
 
     while let Some(user) = users.try_next().await? {
