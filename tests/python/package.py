@@ -104,17 +104,17 @@ def check_insert_many_says_how_far_it_got(db):
     bulk.execute('CREATE TABLE "a ""b""" (id INTEGER PRIMARY KEY, "order")')
     insert = partial(bulk.insert_many, 'a "b"', ["id", "order"])
     count = partial(bulk.query, 'SELECT count(*) FROM "a ""b"""')
-    assert insert([]) == 0 and insert((number, f"text {number}") for number in range(2345)) == 2345
+    assert insert([]) == 0 and insert((number, f"text {number}") for number in range(5345)) == 5345
 
-    failed = raises(cirrus.SqlFailed, "the first 1000 rows", insert, [[number, None] for number in [*range(3000, 4500), 0]])
-    assert failed.metadata["inserted_rows"] == "1000" and list(count()) == [(3345,)]
+    failed = raises(cirrus.SqlFailed, "the first 5000 rows", insert, [[number, None] for number in [*range(6000, 11500), 0]])
+    assert failed.metadata["inserted_rows"] == "5000" and list(count()) == [(10345,)]
 
-    valid = [(number, None) for number in range(5000, 7000)]
-    raises(cirrus.CirrusError, "the row at index 2000 has 1", insert, [*valid, (1,)])
+    valid = [(number, None) for number in range(12000, 18000)]
+    raises(cirrus.CirrusError, "the row at index 6000 has 1", insert, [*valid, (1,)])
     raises(TypeError, "value 2 of a row", insert, [*valid, (1, [])])
     raises(TypeError, "a row must be a list or a tuple", insert, ["ab"])
     raises(TypeError, "list of names", bulk.insert_many, "t", "id", [])
-    assert list(count()) == [(3345,)], "wrong arguments have inserted something"
+    assert list(count()) == [(10345,)], "wrong arguments have inserted something"
 
 
 def check_databases(db):

@@ -316,7 +316,7 @@ class Database:
     def insert_many(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> int:
         """Inserts rows, and returns their number: `insert_many("orders", ["item", "price"], [("shoes", 80), ("hat", 25.5)])`.
 
-        The rows are inserted in order, in steps of up to 1,000 rows and 1 MiB. Each step is a transaction with its own timeout, but the
+        The rows are inserted in order, in steps of up to 5,000 rows and 1 MiB. Each step is a transaction with its own timeout, but the
         whole insert is not atomic. If a step fails, the `CirrusError` has the rows of the earlier steps in `metadata["inserted_rows"]`.
         """
         return self._connection.insert_many(*self._name, table, _arguments.column_list(columns), list(rows)).wait()

@@ -11,8 +11,9 @@ use crate::raw::RawClient;
 use crate::{ClientError, Result};
 
 /// Maximum number of rows in a step. A step occupies its shard, and must end within the CPU time of
-/// one request, also if the table has indexes and triggers.
-const STEP_ROWS_MAX: usize = 1_000;
+/// one request, also if the table has indexes and triggers. But each step replicates every page of
+/// an index that it touches, so small steps write the same pages again and again.
+const STEP_ROWS_MAX: usize = 5_000;
 /// Maximum size of a step's values, in bytes, unless it has only one row.
 const STEP_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of rows in a statement. Statements of one length have the same text, so a node

@@ -3,7 +3,7 @@ import { CirrusError } from "../error.js";
 import { type Cell, encodeCell, type Statement } from "./statement.js";
 
 /** A step occupies its shard, and must end within the CPU time of one request, also if the table has indexes and triggers. */
-const STEP_ROWS_MAX = 1000;
+const STEP_ROWS_MAX = 5000;
 /** The size of a step's values, unless it has only one row. */
 const STEP_BYTES_MAX = 1024 * 1024;
 /** Statements of one length have the same text, so a node can reuse them. */

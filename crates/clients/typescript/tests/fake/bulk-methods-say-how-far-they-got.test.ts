@@ -53,7 +53,7 @@ test("callMany runs a bounded number of calls at a time, and an abort keeps the 
 
 test("insertMany's steps stay within the limits on rows, bytes and parameters, but take a row of any size", async () => {
   const rowsOf = (count: number, row: RowValues) => Array.from({ length: count }, () => row);
-  assert.deepEqual(await parameterCounts(1, rowsOf(1001, [1]), 2), [Array(10).fill(100), [1]]);
+  assert.deepEqual(await parameterCounts(1, rowsOf(5001, [1]), 2), [Array(50).fill(100), [1]]);
   assert.deepEqual(await parameterCounts(1, rowsOf(3, ["€".repeat(150_000)]), 2), [[2], [1]]);
   assert.deepEqual(await parameterCounts(1, rowsOf(2, [new Uint8Array(2 << 20)]), 2), [[1], [1]]);
   assert.deepEqual(await parameterCounts(2000, rowsOf(20, Array(2000).fill(null)), 1), [[32_000, 8000]]);
@@ -62,20 +62,20 @@ test("insertMany's steps stay within the limits on rows, bytes and parameters, b
 
 test("insertMany stops at the first step that fails, and says how many rows are inserted", async () => {
   const network = new FakeNetwork();
-  const rows = Array.from({ length: 2500 }, (_, index) => [index]);
+  const rows = Array.from({ length: 12_500 }, (_, index) => [index]);
   const inserted = network.db.database("ada", "notes").insertMany("notes", ["id"], rows);
   (await network.next(execute)).answer({});
   (await network.next(execute)).refuse({ code: FAILED_PRECONDITION, reason: "SQL_CONSTRAINT" });
 
-  await assert.rejects(inserted, { reason: "SQL_CONSTRAINT", message: /the first 1000 rows/, metadata: { inserted_rows: "1000" } });
+  await assert.rejects(inserted, { reason: "SQL_CONSTRAINT", message: /the first 5000 rows/, metadata: { inserted_rows: "5000" } });
   assert.equal(network.sent.length, 2);
 });
 
 test("insertMany sends nothing if even its last row is malformed", async () => {
   const network = new FakeNetwork();
   const notes = network.db.database("ada", "notes");
-  const rows = Array.from({ length: 2000 }, () => [1]);
-  await assert.rejects(notes.insertMany("notes", ["id"], [...rows, [1, 2]]), /the row at index 2000/);
+  const rows = Array.from({ length: 6000 }, () => [1]);
+  await assert.rejects(notes.insertMany("notes", ["id"], [...rows, [1, 2]]), /the row at index 6000/);
   await assert.rejects(notes.insertMany("notes", ["id"], [...rows, [2n ** 64n]]), RangeError);
   await assert.rejects(notes.insertMany("notes", [], []), /at least one column/);
   assert.equal(network.sent.length, 0);

@@ -71,9 +71,9 @@ test("concurrent reads get values that together exceed what a connection may lea
 test("insertMany inserts every row in order, whatever the names contain", async () => {
   const odd = db.database("ada", "odd");
   await odd.execute('CREATE TABLE "a""b" ("order", "x"") --")');
-  const rows = Array.from({ length: 2345 }, (_, index) => [index + 1, Uint8Array.of(index % 256)]);
-  assert.equal(await odd.insertMany('a"b', ["order", 'x") --'], rows.values()), 2345);
-  assert.deepEqual(await odd.query('SELECT count(*) AS count FROM "a""b" WHERE rowid = "order"'), [{ count: 2345 }]);
+  const rows = Array.from({ length: 5345 }, (_, index) => [index + 1, Uint8Array.of(index % 256)]);
+  assert.equal(await odd.insertMany('a"b', ["order", 'x") --'], rows.values()), 5345);
+  assert.deepEqual(await odd.query('SELECT count(*) AS count FROM "a""b" WHERE rowid = "order"'), [{ count: 5345 }]);
 });
 
 test("an end user's concurrent requests are served without a pipeline", async (context) => {
