@@ -14,13 +14,14 @@ use crate::{ClientError, Result};
 /// one request, also if the table has indexes and triggers. But each step replicates every page of
 /// an index that it touches, so small steps write the same pages again and again.
 const STEP_ROWS_MAX: usize = 5_000;
+/// Maximum number of values in a step. A node counts up to 80 bytes of memory for each, besides its
+/// contents, and allows an end user's request 2 MiB.
+const STEP_VALUES_MAX: usize = 12_000;
 /// Maximum size of a step's values, in bytes, unless it has only one row.
 const STEP_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of rows in a statement. Statements of one length have the same text, so a node
 /// can reuse them.
 const STATEMENT_ROWS_MAX: usize = 100;
-/// SQLite's limit.
-const STATEMENT_PARAMETERS_MAX: usize = 32_766;
 
 /// Why [`Database::insert_many`](super::Database::insert_many) has stopped, and how far it got. The
 /// operator `?` converts this to a [`ClientError`].
@@ -108,10 +109,13 @@ fn check_shape(column_count: usize, rows: &[Vec<SqlCell>]) -> Result<(), Failure
 
 /// Returns 0 only if there are no rows.
 fn rows_in_next_step(rows: &[Vec<SqlCell>]) -> usize {
+    let mut values = 0;
     let mut bytes = 0;
     for (index, row) in rows.iter().enumerate() {
         bytes += row.iter().map(SqlCell::encoded_len).sum::<usize>();
-        if index == STEP_ROWS_MAX || (index > 0 && bytes > STEP_BYTES_MAX) {
+        values += row.len();
+        let is_too_large = values > STEP_VALUES_MAX || bytes > STEP_BYTES_MAX;
+        if index == STEP_ROWS_MAX || (index > 0 && is_too_large) {
             return index;
         }
     }
@@ -124,13 +128,11 @@ struct Insert {
     head: String,
     /// The text of one row.
     placeholders: String,
-    rows_per_statement: usize,
 }
 
 impl Insert {
     fn new(table: &str, columns: &[impl AsRef<str>]) -> Insert {
         let names: Vec<String> = columns.iter().map(|name| quoted(name.as_ref())).collect();
-        let fitting_rows = STATEMENT_PARAMETERS_MAX / columns.len();
         Insert {
             head: format!(
                 "INSERT INTO {} ({}) VALUES ",
@@ -138,7 +140,6 @@ impl Insert {
                 names.join(",")
             ),
             placeholders: format!("({})", vec!["?"; columns.len()].join(",")),
-            rows_per_statement: fitting_rows.clamp(1, STATEMENT_ROWS_MAX),
         }
     }
 
@@ -147,7 +148,7 @@ impl Insert {
         mut rows: impl ExactSizeIterator<Item = Vec<SqlCell>>,
     ) -> Vec<SqlStatement> {
         let mut statements = Vec::new();
-        while let count @ 1.. = rows.len().min(self.rows_per_statement) {
+        while let count @ 1.. = rows.len().min(STATEMENT_ROWS_MAX) {
             let values = vec![self.placeholders.as_str(); count].join(",");
             statements.push(SqlStatement {
                 sql: format!("{}{values}", self.head),
@@ -179,12 +180,9 @@ mod tests {
     }
 
     #[test]
-    fn the_statements_for_a_wide_table_stay_within_the_limit_on_parameters() {
-        let insert = Insert::new("wide", &["column"; 2_000]);
+    fn a_step_for_a_wide_table_has_fewer_rows() {
         let rows = vec![vec![SqlCell::default(); 2_000]; 20];
-        let statements = insert.statements(rows.into_iter());
-        let counts: Vec<_> = statements.iter().map(|it| it.parameters.len()).collect();
-        assert_eq!(counts, [32_000, 8_000]);
+        assert_eq!(rows_in_next_step(&rows), 6);
     }
 
     #[test]

@@ -4,12 +4,12 @@ import { type Cell, encodeCell, type Statement } from "./statement.js";
 
 /** A step occupies its shard, and must end within the CPU time of one request, also if the table has indexes and triggers. */
 const STEP_ROWS_MAX = 5000;
+/** A node counts up to 80 bytes of memory for each value, besides its contents, and allows an end user's request 2 MiB. */
+const STEP_VALUES_MAX = 12_000;
 /** The size of a step's values, unless it has only one row. */
 const STEP_BYTES_MAX = 1024 * 1024;
 /** Statements of one length have the same text, so a node can reuse them. */
 const STATEMENT_ROWS_MAX = 100;
-/** SQLite's limit. */
-const STATEMENT_PARAMETERS_MAX = 32_766;
 /** An encoded number, or the framing of a text or a blob, is no larger. */
 const CELL_BYTES_MAX = 16;
 
@@ -40,6 +40,7 @@ export async function insertMany(
 
 /** Also checks every row, so that a mistake in a late row does not leave the early ones inserted. */
 function inSteps(rows: Iterable<RowValues>, columnCount: number): RowValues[][] {
+  const stepRowsMax = Math.min(STEP_ROWS_MAX, Math.floor(STEP_VALUES_MAX / columnCount));
   const steps: RowValues[][] = [];
   let stepBytes = 0;
   let index = 0;
@@ -53,7 +54,7 @@ function inSteps(rows: Iterable<RowValues>, columnCount: number): RowValues[][] 
     const values: RowValues = [...row];
     const rowBytes = values.reduce((bytes: number, value) => bytes + encodedBytesMax(value), 0);
     const step = steps.at(-1);
-    if (step !== undefined && step.length < STEP_ROWS_MAX && stepBytes + rowBytes <= STEP_BYTES_MAX) {
+    if (step !== undefined && step.length < stepRowsMax && stepBytes + rowBytes <= STEP_BYTES_MAX) {
       step.push(values);
       stepBytes += rowBytes;
     } else {
@@ -75,11 +76,10 @@ function encodedBytesMax(value: Cell | boolean): number {
 function statementsFor(table: string, columns: readonly string[], rows: RowValues[]): Statement[] {
   const head = `INSERT INTO ${quoted(table)} (${columns.map(quoted).join()}) VALUES `;
   const placeholders = `(${columns.map(() => "?").join()})`;
-  const rowsPerStatement = Math.max(1, Math.min(Math.floor(STATEMENT_PARAMETERS_MAX / columns.length), STATEMENT_ROWS_MAX));
 
   const statements: Statement[] = [];
-  for (let start = 0; start < rows.length; start += rowsPerStatement) {
-    const part = rows.slice(start, start + rowsPerStatement);
+  for (let start = 0; start < rows.length; start += STATEMENT_ROWS_MAX) {
+    const part = rows.slice(start, start + STATEMENT_ROWS_MAX);
     statements.push({ sql: head + part.map(() => placeholders).join(), params: part.flat() });
   }
   return statements;

@@ -51,12 +51,12 @@ test("callMany runs a bounded number of calls at a time, and an abort keeps the 
   assert.equal(network.sent.length, 17);
 });
 
-test("insertMany's steps stay within the limits on rows, bytes and parameters, but take a row of any size", async () => {
+test("insertMany's steps stay within the limits on rows, bytes and values, but take a row of any size", async () => {
   const rowsOf = (count: number, row: RowValues) => Array.from({ length: count }, () => row);
   assert.deepEqual(await parameterCounts(1, rowsOf(5001, [1]), 2), [Array(50).fill(100), [1]]);
   assert.deepEqual(await parameterCounts(1, rowsOf(3, ["€".repeat(150_000)]), 2), [[2], [1]]);
   assert.deepEqual(await parameterCounts(1, rowsOf(2, [new Uint8Array(2 << 20)]), 2), [[1], [1]]);
-  assert.deepEqual(await parameterCounts(2000, rowsOf(20, Array(2000).fill(null)), 1), [[32_000, 8000]]);
+  assert.deepEqual(await parameterCounts(2000, rowsOf(8, Array(2000).fill(null)), 2), [[12_000], [4000]]);
   assert.deepEqual(await parameterCounts(1, [], 0), []);
 });
 
