@@ -35,6 +35,10 @@ pub(super) fn write_request(
     fields: PipelineFields,
     timeout: Duration,
 ) {
+    debug_assert!(
+        RESPONSE_FIELDS.contains(&fields.response),
+        "the answer would be skipped"
+    );
     // 0 would stand for the node's default.
     let timeout_ms = timeout.as_millis().clamp(1, u32::MAX.into()) as u32;
 
