@@ -9,6 +9,7 @@
 //! that would misread.
 
 use bytes::Bytes;
+use cirrus_proto::Failure;
 use cirrus_proto::feature_level::{ClusterLevel, SQL_DELTAS};
 use prost::Message;
 
@@ -16,7 +17,8 @@ use crate::blocks;
 
 pub(crate) const MAGIC: &[u8; 6] = b"CIRRUS";
 const VERSION: u8 = 1;
-const NEWEST_VERSION: u8 = 3;
+const LEVEL_5_VERSION: u8 = 3;
+const NEWEST_VERSION: u8 = LEVEL_5_VERSION;
 /// Maximum size of a file, and of its message. No log entry is half as large.
 pub(crate) const FILE_BYTES_MAX: usize = 128 << 20;
 
@@ -60,13 +62,21 @@ pub(crate) fn encode(name: &str, message: &impl Message) -> Bytes {
 /// Encodes a file that only the versions which support this feature level can read.
 pub(crate) fn encode_at_level(name: &str, message: &impl Message, level: ClusterLevel) -> Bytes {
     let version = if level.has_reached(SQL_DELTAS) {
-        NEWEST_VERSION
+        LEVEL_5_VERSION
     } else {
         VERSION
     };
     let sized_and_compressed = lz4_flex::block::compress_prepend_size(&message.encode_to_vec());
     let body = [&MAGIC[..], &[version], &sized_and_compressed].concat();
     with_checksum(name, body)
+}
+
+/// Fails unless a cluster at this level may store what the file has.
+pub(crate) fn check_level(file: &[u8], level: ClusterLevel) -> Result<(), Failure> {
+    if file.get(MAGIC.len()) == Some(&LEVEL_5_VERSION) {
+        level.require(SQL_DELTAS)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn with_checksum(name: &str, mut body: Vec<u8>) -> Bytes {
@@ -105,7 +115,7 @@ pub(crate) fn decompress(name: &str, file: &[u8]) -> Result<Vec<u8>, Unreadable>
         .strip_prefix(MAGIC)
         .and_then(<[u8]>::split_first);
     match header {
-        Some((&VERSION | &NEWEST_VERSION, sized_and_compressed)) => {
+        Some((&VERSION | &LEVEL_5_VERSION, sized_and_compressed)) => {
             Ok(expand(sized_and_compressed)?)
         }
         Some((&version, _)) if version > NEWEST_VERSION => Err(Unreadable::Newer { version }),

@@ -78,7 +78,7 @@ pub struct Archive {
     level: Option<CurrentLevel>,
 }
 
-/// Returns the feature level of the cluster whose data is written.
+/// Returns the feature level of the cluster that writes or restores the data.
 type CurrentLevel = Arc<dyn Fn() -> ClusterLevel + Send + Sync>;
 
 /// Where archives are. By default, a URL says so itself.
@@ -97,7 +97,8 @@ impl Stores {
         }
     }
 
-    /// Has the archives write the format that goes with a cluster's feature level at that time.
+    /// Has the archives write the format that goes with a cluster's feature level at that time, and
+    /// refuse to read that of a higher level.
     #[must_use]
     pub fn at_level(self, level: impl Fn() -> ClusterLevel + Send + Sync + 'static) -> Stores {
         Stores {
@@ -642,6 +643,10 @@ impl Archive {
             );
             return Err(self.damaged(name, problem));
         };
+
+        if let Some(current_level) = &self.level {
+            format::check_level(&contents, current_level())?;
+        }
 
         let file_name = name.to_owned();
         let decoded =

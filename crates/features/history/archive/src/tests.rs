@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use cirrus_proto::Reason;
+use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::internal::v1::*;
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{Retention, SlotRange};
@@ -772,4 +773,20 @@ async fn a_backup_of_a_later_release_is_refused_and_not_called_damaged() {
     let refusal = archive.manifests().await.unwrap_err();
     assert_eq!(refusal.reason, Reason::ChangeRefused);
     assert!(refusal.message.contains("a newer version"), "{refusal}");
+}
+
+#[tokio::test]
+async fn a_cluster_that_can_still_roll_back_reads_no_archive_of_a_finalized_one() {
+    let stores = Stores::simulated(Arc::new(InMemory::new()));
+    let open_at = async |level| {
+        let stores = stores.clone().at_level(move || ClusterLevel::Known(level));
+        stores.open("s3://bucket/archive").await.unwrap()
+    };
+    let finalized = open_at(5).await;
+    finalized.begin(&ArchiveMarker::default()).await.unwrap();
+    finalized.marker().await.unwrap();
+
+    let refusal = open_at(4).await.marker().await.unwrap_err();
+    assert_eq!(refusal.reason, Reason::ChangeRefused);
+    assert!(refusal.message.contains("rolling upgrade"), "{refusal}");
 }

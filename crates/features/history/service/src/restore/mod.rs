@@ -109,8 +109,9 @@ impl ClusterRestore {
         path: &RequestPath,
         lock: &Arc<RestoreLock>,
     ) -> Arc<Self> {
+        let cluster = path.cluster.clone();
         Arc::new(ClusterRestore {
-            stores,
+            stores: stores.at_level(move || cluster.feature_level()),
             keys,
             security,
             path: path.clone(),
