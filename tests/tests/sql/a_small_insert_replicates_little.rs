@@ -72,8 +72,8 @@ async fn fill(cluster: &TestCluster, one: &SqlDatabase, kind: &Kind) -> Result<u
     let tables = kind.tables.iter().map(|table| statement(table, []));
     node.execute_sql(one, tables.collect(), None).await?;
     loop {
-        // A change of about a thousand pages would replace the whole database, and the sweep of its
-        // old pages would be measured too.
+        // A change of about a thousand pages would be staged, and the sweep of its pages would be
+        // measured too.
         node.execute_sql(one, vec![statement(&insert(kind, 100), [])], None)
             .await?;
         let request = SqlDescribeRequest {

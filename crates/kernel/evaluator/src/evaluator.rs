@@ -339,7 +339,7 @@ impl ShardEvaluator {
         Ok(reply::Kind::Done(pb::Done {}))
     }
 
-    /// Deletes some unused pages, and subtracts them from what their users have stored.
+    /// Merges or deletes some pages, and subtracts deleted ones from what their users have stored.
     /// `LeftoverSweep` only sends this command if its `removes_pages` finds any.
     fn sweep_pages(&mut self, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
         let before = transaction.savepoint();

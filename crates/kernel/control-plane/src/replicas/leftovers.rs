@@ -40,7 +40,7 @@ impl LeftoverSweep {
         }
     }
 
-    /// Deletes the pages that nothing uses, step by step.
+    /// Merges the deltas of databases, and deletes the pages that nothing uses, step by step.
     async fn sweep_pages(&self, shard: &Arc<Shard>) -> Result<(), Failure> {
         // Do not sweep during a restore of the cluster. It loads sets of pages before the entries
         // that refer to them, so they would look unused.
@@ -80,7 +80,7 @@ impl Task for LeftoverSweep {
                 continue;
             }
             if let Err(failure) = self.sweep_pages(&shard).await {
-                log_failure(shard_id, "deleting replaced pages", &failure);
+                log_failure(shard_id, "merging or deleting pages", &failure);
             }
         }
         Ok(Next::Period)

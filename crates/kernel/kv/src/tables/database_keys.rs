@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! 1, dbfile, user, dbname            a database's entry; entries are sorted by dbfile, user and dbname
-//! 2, dbfile, user, dbname, number    a page, counted from 1; all pages of a database are adjacent
+//! 2, dbfile, user, dbname, number    a page, counted from 1; all pages of a set are adjacent
 //! 3, dbfile, user, dbname, set, number   the same in a set above 0, which the entry names
-//! 4, dbfile, user, dbname, set       the record of a set that no database uses
+//! 4, dbfile, user, dbname, set       the record of a set that is staged, replaced or being merged
 //! ```
 //!
 //! [`page_sets`](crate::page_sets) explains the sets and their records.

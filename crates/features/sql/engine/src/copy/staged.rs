@@ -42,8 +42,9 @@ impl PendingChange {
         let is_cheaper = (1..=page_count / 2).contains(&self.written.pages.len());
         // Only a whole new set leaves out the pages after a new end.
         let shrinks = self.written.page_count < self.entry.page_count;
-        // The entry has a bit for each page, and may take an eighth of a write set.
-        let has_room = page_count <= write_set_bytes;
+        // Every write of the entry includes the bitmap, which must leave room for pages.
+        let bitmap_bytes = page_count / 8;
+        let has_room = bitmap_bytes <= write_set_bytes / 8;
 
         if self.stored_entry.is_some() && is_cheaper && has_room && !shrinks {
             StagedContents::Delta

@@ -45,6 +45,12 @@ impl DatabaseSet {
         Ok(present.filter(|present| present.page_set == self.id))
     }
 
+    /// Whether the database's entry names this set as its delta.
+    fn is_delta(&self, transaction: &Transaction<'_>) -> Result<bool, Failure> {
+        let delta = entry(transaction, &self.database)?.and_then(|present| present.delta);
+        Ok(delta.is_some_and(|delta| delta.page_set == self.id))
+    }
+
     /// Whether the staging of this set may begin: it is neither recorded, nor in use, nor set 0.
     fn is_new(&self, transaction: &Transaction<'_>) -> Result<bool, Failure> {
         if page_sets::has_record(self, transaction)? {
@@ -69,6 +75,12 @@ impl Stageable for DatabaseSet {
     }
 
     fn unused_pages(&self, transaction: &Transaction<'_>) -> Result<Option<Range<Bytes>>, Failure> {
+        if self.is_delta(transaction)? {
+            return Err(Failure::bug(
+                "a sweep must merge a delta before it deletes it",
+            ));
+        }
+
         // Set 0 is used again if the database was created anew. Only pages after that database's
         // end are left over.
         let used_pages = self.owner(transaction)?.map_or(0, |owner| owner.page_count);
@@ -80,8 +92,7 @@ impl Stageable for DatabaseSet {
     }
 
     fn merge(&self, transaction: &mut Transaction<'_>) -> Result<u32, Failure> {
-        let delta = entry(transaction, &self.database)?.and_then(|present| present.delta);
-        if delta.is_none_or(|delta| delta.page_set != self.id) {
+        if !self.is_delta(transaction)? {
             return Ok(0);
         }
         Ok(merge_delta(transaction, &self.database)?.removed)
@@ -235,6 +246,7 @@ fn publish_delta(
     let set = DatabaseSet::new(id, delta.page_set);
     let pages = pages_of(delta).count();
     page_sets::publish(&set, pages as u32, transaction)?;
+    // By this record, the sweep finds the delta and merges it.
     page_sets::retire(&set, transaction)?;
 
     let mut changes = Changes::default();
