@@ -8,12 +8,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from comparison.processes import wait_until
-
-from .cluster import TABLE, Cluster, check_count, cluster_with_procedures, empty_cluster
+from .cluster import TABLE, TIMEOUT_MS, Cluster, check_count, cluster_with_procedures, empty_cluster
 
 # One call sets at most this many timers, or sends this many messages.
 ITEMS_PER_CALL = 1000
+POLL_SECONDS_PER_ITEM = 2e-6
 # A database is loaded with this many statements.
 LOAD_STEPS = 10
 
@@ -43,7 +42,13 @@ def run_handlers(setup: Setup, step: str, procedure: str) -> None:
     with setup.timings.of(step):
         for first in range(0, setup.size, ITEMS_PER_CALL):
             cluster.cirrus("call", procedure, "--key", f"user-{first}", min(ITEMS_PER_CALL, setup.size - first))
-        wait_until("all handlers have run", lambda: cluster.count_keys("done/") == setup.size)
+        deadline = time.monotonic() + TIMEOUT_MS / 1000
+        done = 0
+        while done < setup.size and time.monotonic() < deadline:
+            # Counting many keys would otherwise take the processors from the handlers.
+            time.sleep(setup.size * POLL_SECONDS_PER_ITEM)
+            done = cluster.count_keys("done/")
+    check_count("keys of handlers", done, setup.size)
 
 
 def timers(setup: Setup) -> None:

@@ -48,8 +48,8 @@ class Cluster:
         numbers = f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {count})"
         self.cirrus("sql", "exec", database, f"{numbers} INSERT INTO t (name, amount) SELECT hex(randomblob(12)), i FROM n")
 
-    def count_rows(self, database: str) -> int:
-        answer = json.loads(self.cirrus("sql", "query", database, "SELECT count(*) FROM t", "-o", "json"))
+    def count_rows(self, database: str, counted: str = "*") -> int:
+        answer = json.loads(self.cirrus("sql", "query", database, f"SELECT count({counted}) FROM t", "-o", "json"))
         return int(answer["results"][0]["rows"][0][0])
 
 

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from comparison.processes import run
 
-from .cluster import TABLE, Cluster, cluster_with_procedures
+from .cluster import TABLE, Cluster, check_count, cluster_with_procedures
 from .drivers import Driver
 
 # The second size is about ten times the usual one.
@@ -46,9 +46,9 @@ def measure(binary: Path, shards: int, work: str, size: int, drivers: list[Drive
 
         seconds = []
         for driver in drivers:
-            if work == "insert":
-                cluster.cirrus("sql", "exec", "bench/inserts", "DROP TABLE IF EXISTS t", *TABLE)
+            clear_written(cluster, work)
             output = run(*driver.command, cluster.grpc_address, cluster.http_address, work, size, position, env=driver.environment)
+            check_written(cluster, work, size)
             seconds.append(float(output))
         return seconds
 
@@ -65,6 +65,21 @@ def prepare(cluster: Cluster, work: str, size: int) -> str:
         cluster.cirrus("sql", "exec", "bench/rows", *TABLE)
         cluster.add_rows("bench/rows", size)
     return position
+
+
+def clear_written(cluster: Cluster, work: str) -> None:
+    if work == "put":
+        cluster.cirrus("put", "value", "")
+    if work == "insert":
+        cluster.cirrus("sql", "exec", "bench/inserts", "DROP TABLE IF EXISTS t", *TABLE)
+
+
+def check_written(cluster: Cluster, work: str, size: int) -> None:
+    if work == "put":
+        check_count("bytes", cluster.cirrus("get", "value").count("x"), size)
+    if work == "insert":
+        # Each repetition inserts the same names.
+        check_count("names", cluster.count_rows("bench/inserts", "DISTINCT name"), size)
 
 
 def watch_position(cluster: Cluster) -> str:
