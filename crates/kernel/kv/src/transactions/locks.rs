@@ -72,7 +72,7 @@ pub(super) fn bucket_of(user: &[u8]) -> u8 {
 }
 
 /// Whether one of these buckets is the one that would hold a user's lock.
-pub(crate) fn may_be_locked(user: &[u8], buckets: u64) -> bool {
+pub fn may_be_locked(user: &[u8], buckets: u64) -> bool {
     has_bucket(buckets, bucket_of(user))
 }
 

@@ -59,7 +59,7 @@ impl StagedChange {
     /// says so. Blocks while it reads the pages that the change replaces.
     ///
     /// # Errors
-    /// `DATABASE_DAMAGED` if one of these is missing.
+    /// `INTERNAL` if one of these is missing.
     pub fn new(change: PendingChange, contents: StagedContents) -> Result<StagedChange, Failure> {
         let numbers = match contents {
             StagedContents::WholeDatabase => (1..=change.written.page_count).collect(),
@@ -111,7 +111,7 @@ impl StagedChange {
     /// Returns the set's next pages; `None` after the last one. Blocks.
     ///
     /// # Errors
-    /// `DATABASE_DAMAGED` if a stored page is missing.
+    /// `INTERNAL` if a stored page is missing.
     pub fn next_part(&mut self, write_set_bytes: usize) -> Result<Option<StagedPages>, Failure> {
         let entry = &self.change.entry;
         let prefix = page_prefix(&self.change.id, entry.page_set);

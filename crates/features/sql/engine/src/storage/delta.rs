@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A merge changes no contents, so the database keeps its generation.
-//! - Each part writes the entry, so that it conflicts with whoever has read where the pages lie.
+//! - No part runs while a transaction across shards has locked the user. Each part writes the
+//!   entry, so that a read without locks notices it.
 //! - A delta's set is retired from the start. So a sweep finds it, and deletes what is left of it
 //!   if the database is removed or replaced first.
 
@@ -15,12 +16,16 @@ use prost::Message as _;
 
 use crate::DatabaseId;
 use crate::storage::keys::{entry_key, page_key, page_prefix};
+use crate::storage::page;
 use crate::storage::stored::entry;
 
 /// Upper bound on what the stored form adds to a page.
 const ENCODING_BYTES_MAX: usize = 2;
 
 /// Merges the next part of a database's delta, if it has one. Each page counts as a removed key.
+///
+/// # Errors
+/// `INTERNAL` if one of its pages is missing.
 pub fn merge_delta(
     transaction: &mut Transaction<'_>,
     id: &DatabaseId,
@@ -42,9 +47,10 @@ pub fn merge_delta(
         let from = page_key(&from_prefix, number);
         let to = page_key(&to_prefix, number);
         match transaction.read(Table::Objects, &from)? {
-            Some(page) => transaction.write(Table::Objects, to, page)?,
+            Some(stored) => transaction.write(Table::Objects, to, stored)?,
             // The database has shrunk since. The page's old contents must go, too.
-            None => transaction.remove(Table::Objects, to)?,
+            None if number > entry.page_count => transaction.remove(Table::Objects, to)?,
+            None => return Err(page::damaged(number, "missing")),
         }
         transaction.remove(Table::Objects, from)?;
         removed += 1;

@@ -9,6 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use cirrus_kv::page_sets::{self, Stageable};
 use cirrus_kv::tables::database_pages::pages_of;
+use cirrus_kv::transactions::locks::may_be_locked;
 use cirrus_kv::{Transaction, effect};
 use cirrus_proto::internal::v1::{
     DatabaseStage, SqlChange, StagedPages, StoredDatabase, StoredDelta, SweepOutcome, Table,
@@ -96,6 +97,12 @@ impl Stageable for DatabaseSet {
             return Ok(0);
         }
         Ok(merge_delta(transaction, &self.database)?.removed)
+    }
+
+    fn may_sweep(&self, transaction: &Transaction<'_>) -> bool {
+        // A sweep does not wait for locks. A transaction that holds the user's has read where the
+        // pages lie, and will write them and the entry back accordingly.
+        !may_be_locked(&self.database.user, transaction.head().lock_buckets)
     }
 }
 

@@ -3,7 +3,8 @@
 use std::ops::ControlFlow;
 
 use cirrus_kv::View as _;
-use cirrus_proto::internal::v1::{StoredDatabase, Table};
+use cirrus_kv::transactions::participant;
+use cirrus_proto::internal::v1::{Lock, StoredDatabase, Table, Unlock};
 use cirrus_sql::{Removal, database_of_page, decode_entry, entry_key, export, sweep_page_sets};
 use proptest::prelude::*;
 
@@ -107,6 +108,33 @@ fn a_merge_changes_neither_the_file_nor_its_generation_nor_its_time() {
 
     shard.sql(&book(), &update_every(100)).unwrap();
     assert!(!entry(&shard).is_from_merge);
+}
+
+#[test]
+fn no_page_moves_while_another_shard_has_locked_the_user() {
+    let mut shard = filled_shard();
+    change_on_copy(&mut shard, &update_every(3));
+    let lock = Lock {
+        transaction_id: 7,
+        users: vec![book().user],
+        ..Lock::default()
+    };
+    let locked = shard.commit(|_, transaction| participant::lock(&lock, 1, transaction));
+    let receipt = locked.unwrap().receipt.unwrap();
+
+    let entry_before = entry(&shard);
+    assert!(!sweep(&mut shard));
+    assert_eq!(entry(&shard), entry_before);
+
+    let unlock = Unlock {
+        transaction_id: lock.transaction_id,
+        buckets: receipt.buckets,
+        ..Unlock::default()
+    };
+    shard
+        .commit(|_, transaction| participant::unlock(&unlock, |_| Ok(None), transaction))
+        .unwrap();
+    check_nothing_is_left_over(&mut shard);
 }
 
 #[test]
