@@ -386,6 +386,11 @@ fn large_redis_units_stay_atomic_through_crashes_hand_overs_and_a_split() {
 }
 
 #[test]
+fn large_sql_changes_are_merged_without_loss_beside_calls_from_other_shards() {
+    holds("large-sql-changes");
+}
+
+#[test]
 fn users_are_deleted_whole_during_failovers_and_splits() {
     holds_under_load("users");
 }

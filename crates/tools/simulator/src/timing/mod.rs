@@ -21,6 +21,7 @@ mod full_disks;
 mod growth;
 mod health;
 mod lagging_catalog;
+mod large_sql_changes;
 mod large_units;
 mod lent_snapshots;
 mod lock_free_reads;
@@ -219,6 +220,8 @@ pub(crate) enum Scenario {
     LentSnapshot,
     /// Large Redis scripts and replies meet crashes of their leader, hand-overs and a split.
     LargeUnits,
+    /// The deltas of large SQL changes are merged beside calls, a failover and a split.
+    LargeSqlChanges,
     /// All disks are completely full for a while, and a flush fails on each.
     FullDisks,
     /// All nodes start on an earlier release's data, and lose power while they migrate it.
@@ -257,6 +260,10 @@ impl Scenario {
             settings.shards = 1;
             settings.write_set_bytes = large_units::PART_BYTES;
             settings.call_reply_bytes = large_units::PART_BYTES;
+        }
+        if matches!(self, Scenario::LargeSqlChanges) {
+            settings.shards = 1;
+            settings.write_set_bytes = large_sql_changes::WRITE_SET_BYTES;
         }
         if matches!(self, Scenario::FullDisks) {
             settings.snapshot_log_entries = full_disks::ENTRIES_PER_FLUSH;
@@ -373,6 +380,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::ColdReads => cold_reads::run(cluster),
             Scenario::LentSnapshot => lent_snapshots::run(cluster),
             Scenario::LargeUnits => large_units::run(cluster, seed),
+            Scenario::LargeSqlChanges => large_sql_changes::run(cluster),
             Scenario::FullDisks => full_disks::run(cluster),
             Scenario::Migration => migration::run(cluster, seed),
         }
