@@ -77,8 +77,8 @@ pub trait Stageable: Sized {
         Ok(Vec::new())
     }
 
-    /// Moves some pages that the owner still uses out of this retired set, and returns their number.
-    /// Returns 0 once none are left to move.
+    /// Moves some pages that the owner still uses out of this retired set, and returns their
+    /// number. Returns 0 once none are left to move.
     fn merge(&self, _transaction: &mut Transaction<'_>) -> Result<u32, Failure> {
         Ok(0)
     }

@@ -6,7 +6,7 @@
 //! Numbers are little-endian. Since the checksum includes the name, a file that was copied to the
 //! wrong place is damaged, too. This is version 1; a file of version 2 has [`blocks`]. Version 3
 //! is like version 1, and keeps Cirrus 0.4 from restoring data of a higher feature level, which
-//! that would misread.
+//! it would misread.
 
 use bytes::Bytes;
 use cirrus_proto::Failure;

@@ -98,8 +98,8 @@ impl Shard {
         Ok(result)
     }
 
-    /// Runs a statement on a private copy of the [`book`], and stages its pages unless they fit into
-    /// a write set of this size.
+    /// Runs a statement on a private copy of the [`book`], and stages its pages unless they fit
+    /// into a write set of this size.
     pub(crate) fn prepare(&mut self, sql: &str, write_set_bytes: usize) -> SqlChange {
         let snapshot = Arc::new(self.memory.view.clone());
         let mut copy = PrivateCopy::open(snapshot, book(), AMPLE, 0).unwrap();
