@@ -120,6 +120,10 @@ async fn a_survivor_is_recovered_however_long_its_election_timeout_is() {
     let shard = survivor.shard();
     let shard_id = shard.id();
     let replica_id = shard.replica_id();
+    until("the group reports its members", || {
+        shard.survivor().membership.unwrap().nodes.len() == 3
+    })
+    .await;
     let mut members = shard.survivor().membership.unwrap();
     drop(shard);
     members.nodes.retain(|id, _| *id == replica_id);
