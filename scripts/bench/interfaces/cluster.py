@@ -64,13 +64,14 @@ def empty_cluster(binary: Path, shards: int) -> Iterator[Cluster]:
         servers.require_disk()
         base_port = free_ports(PORT_COUNT)
         servers.launch(binary, "dev", "--unlisted", "--data-dir", "data", "--base-port", base_port, "--shards", shards)
+        wait_until("the cluster is ready", lambda: "ready: " in servers.log.read_text())
 
         def find_leader() -> int:
             status = json.loads(run(binary, "--endpoints", f"{HOST}:{base_port + 1}", "status", "-o", "json"))
-            leader_ids = [int(shard["leader_node_id"] or 0) for shard in status["shards"]]
-            return leader_ids[1] if all(leader_ids) else 0
+            # The first shard is the catalog.
+            return int(status["shards"][1]["leader_node_id"] or 0)
 
-        port = base_port + wait_until("the cluster is ready", find_leader)
+        port = base_port + wait_until("the shard has a leader", find_leader)
         yield Cluster(binary, servers.directory, f"{HOST}:{port}", f"{HOST}:{port + HTTP_PORT_OFFSET}")
 
 
