@@ -150,12 +150,12 @@ class CirrusCluster:
     REDIS_PORTS = 60
     HTTP_PORTS = 80
 
-    def __init__(self, servers, settings, nodes, shards, environment=None):
+    def __init__(self, servers, binary, nodes, shards, environment=None):
         self.base_port = free_ports(self.HTTP_PORTS + nodes + 1)
         self.endpoints = ",".join(f"{HOST}:{self.base_port + node}" for node in range(1, nodes + 1))
-        self.command = [settings.binary, "--endpoints", self.endpoints]
+        self.command = [binary, "--endpoints", self.endpoints]
         shape = ["--nodes", nodes, "--shards", shards]
-        servers.launch(settings.binary, "dev", "--unlisted", *shape, "--base-port", self.base_port, "--data-dir", "data", env=environment)
+        servers.launch(binary, "dev", "--unlisted", *shape, "--base-port", self.base_port, "--data-dir", "data", env=environment)
 
         # The catalog has a leader, too.
         leaders_each_max = math.ceil((shards + 1) / nodes)
@@ -194,7 +194,7 @@ class Cirrus:
     def __init__(self, servers, settings, shards):
         self.servers = servers
         self.settings = settings
-        self.cluster = CirrusCluster(servers, settings, len(NODES), shards)
+        self.cluster = CirrusCluster(servers, settings.binary, len(NODES), shards)
         self.target = BenchTarget(servers, settings, f"cirrus://{self.cluster.endpoints}")
         self.target.store_keys("get")
         self.target.store_keys("cart")
@@ -221,7 +221,7 @@ class ColdCirrus:
         environment = slow_disk_environment(servers)
         environment["CIRRUS_STORAGE_BLOCK_CACHE_MIB"] = str(COLD_CACHE_MIB // 2)
         environment["CIRRUS_STORAGE_WRITE_BUFFER_MIB"] = str(COLD_CACHE_MIB // 2)
-        cluster = CirrusCluster(servers, settings, len(NODES), shards, environment)
+        cluster = CirrusCluster(servers, settings.binary, len(NODES), shards, environment)
 
         self.target = BenchTarget(servers, replace(settings, value_bytes=COLD_VALUE_BYTES), f"cirrus://{cluster.endpoints}", COLD_KEYS)
         self.target.store_keys("cart")
@@ -250,7 +250,7 @@ class CirrusNode(SingleNode):
     """One node."""
 
     def __init__(self, servers, settings, shards):
-        cluster = CirrusCluster(servers, settings, 1, shards)
+        cluster = CirrusCluster(servers, settings.binary, 1, shards)
         super().__init__(servers, settings, cluster.base_port + CirrusCluster.REDIS_PORTS + 1, f"cirrus://{cluster.endpoints}")
 
 

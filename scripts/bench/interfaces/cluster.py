@@ -9,11 +9,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from comparison.processes import HOST, Failure, Servers, free_ports, run, wait_until
+from comparison.processes import HOST, Failure, Servers, run, wait_until
+from comparison.systems import CirrusCluster
 
-# `cirrus dev` uses ports up to this far above its base port. Those for HTTP begin at the second distance.
-PORT_COUNT = 84
-HTTP_PORT_OFFSET = 80
+NODES = 3
 TIMEOUT_MS = 600_000
 VALUE_BYTES = 100
 TABLE = ["CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT, amount INTEGER)", "CREATE INDEX names ON t (name)"]
@@ -32,7 +31,7 @@ class Cluster:
         return str(run(self.binary, "--endpoints", self.grpc_address, "--timeout-ms", TIMEOUT_MS, *arguments))
 
     def write_keys(self, prefix: str, count: int) -> Path:
-        """Writes a file for `cirrus import json`, whose values hardly compress."""
+        """Writes a file for `cirrus import json`, with random values."""
         generator = random.Random(count)
         path = self.directory / "keys.jsonl"
         with path.open("w") as file:
@@ -62,17 +61,12 @@ def check_count(what: str, actual: int, expected: int) -> None:
 def empty_cluster(binary: Path, shards: int) -> Iterator[Cluster]:
     with Servers() as servers:
         servers.require_disk()
-        base_port = free_ports(PORT_COUNT)
-        servers.launch(binary, "dev", "--unlisted", "--data-dir", "data", "--base-port", base_port, "--shards", shards)
+        nodes = CirrusCluster(servers, binary, NODES, shards)
+        # A restore needs every node to have loaded the catalog.
         wait_until("the cluster is ready", lambda: "ready: " in servers.log.read_text())
 
-        def find_leader() -> int:
-            status = json.loads(run(binary, "--endpoints", f"{HOST}:{base_port + 1}", "status", "-o", "json"))
-            # The first shard is the catalog.
-            return int(status["shards"][1]["leader_node_id"] or 0)
-
-        port = base_port + wait_until("the shard has a leader", find_leader)
-        yield Cluster(binary, servers.directory, f"{HOST}:{port}", f"{HOST}:{port + HTTP_PORT_OFFSET}")
+        port = nodes.base_port + wait_until("the shard has a leader", lambda: nodes.leaders()[0])
+        yield Cluster(binary, servers.directory, f"{HOST}:{port}", f"{HOST}:{port + CirrusCluster.HTTP_PORTS}")
 
 
 @contextlib.contextmanager
