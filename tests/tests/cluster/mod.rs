@@ -9,6 +9,7 @@ mod a_plain_node_grows_into_a_cluster;
 mod a_shard_requires_no_catalog_that_never_was;
 mod a_trace_follows_a_request;
 mod alerts_fire_when_clients_fail;
+mod an_election_hides_no_change;
 mod an_outage_leaves_events;
 mod an_unread_log_stops_nothing;
 mod an_upgrade_goes_node_by_node;

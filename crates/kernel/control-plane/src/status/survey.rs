@@ -12,7 +12,7 @@ use cirrus_proto::v1::{NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Recipient, Shard};
 use cirrus_routing::{RequestPath, ask_all, no_catalog};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::LocalStatus;
 use super::warnings::{findings, has_hung_disk, notes};
@@ -91,15 +91,25 @@ impl Surveyor {
     }
 
     /// Surveys the nodes, and waits until this node's layout includes every change that the
-    /// catalog's leader has acknowledged. If the catalog has no leader, the layout stays as it is,
-    /// so that operators can still look at it.
+    /// catalog has acknowledged. Waits for an election. If a leader is overdue, the layout stays
+    /// as it is, so that operators can still look at it.
+    ///
+    /// # Errors
+    /// NOT_READY, DEADLINE_EXCEEDED, and the retryable errors of a read, such as NO_LEADER.
     pub async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
         self.path.cluster.check_speaks_for_cluster()?;
         let survey = self.shared_survey().await;
         let shard = local_catalog(&self.path)?;
-        if let Some(report) = survey.leader_report(CATALOG_SHARD) {
-            shard.wait_applied(report.applied_index, deadline).await?;
+
+        // The survey cannot tell what was acknowledged: a new leader may not have applied it yet.
+        let router = &self.path.router;
+        match timeout_at(deadline, self.path.reader.log_end(CATALOG_SHARD)).await {
+            Ok(Ok(end)) => shard.wait_applied(end.index, deadline).await?,
+            _ if router.leader_of(CATALOG_SHARD).is_overdue => {}
+            Ok(Err(failure)) => return Err(failure),
+            Err(_elapsed) => return Err(catalog_is_silent()),
         }
+
         self.watcher.refresh().await?;
         if self.path.cluster.members().is_empty() {
             Err(catalog_is_awaited())
@@ -615,6 +625,12 @@ fn works(node: &NodeStatus) -> bool {
 pub(crate) fn local_catalog(path: &RequestPath) -> Result<Arc<Shard>, Failure> {
     let replica = path.replication.shard(CATALOG_SHARD);
     replica.ok_or_else(catalog_is_awaited)
+}
+
+fn catalog_is_silent() -> Failure {
+    let problem = "the catalog (the cluster's metadata) has no leader that answers; retry, and \
+                   check `cirrus status` if the error persists";
+    Failure::new(Reason::NoLeader, problem)
 }
 
 fn catalog_is_awaited() -> Failure {
