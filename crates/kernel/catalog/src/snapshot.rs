@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use cirrus_auth::Policy;
 use cirrus_kv::View;
 use cirrus_proto::Failure;
+use cirrus_proto::feature_level::ClusterLevel;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::LibraryActivation;
 use cirrus_replication::Shard;
@@ -122,9 +123,9 @@ impl CatalogSnapshot {
         Ok(policy.clone())
     }
 
-    /// Fails unless the cluster has reached a feature level.
-    pub fn require_level(&self, needed: u32) -> Result<(), Failure> {
-        self.read(|reads| cluster::level(reads))?.require(needed)
+    /// Returns the cluster's feature level. Fails with INTERNAL if the catalog is unreadable.
+    pub fn feature_level(&self) -> Result<ClusterLevel, Failure> {
+        self.read(|reads| cluster::level(reads))
     }
 
     /// Returns a feature's part of the catalog, which is known by its type. Calls `decode` unless

@@ -66,7 +66,7 @@ fn set(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
             called
         },
         check_level: &|| match catalog_of(caller)? {
-            Some(catalog) => catalog.require_level(SAFE_DEFAULTS),
+            Some(catalog) => catalog.feature_level()?.require(SAFE_DEFAULTS),
             None => Ok(()),
         },
     };

@@ -30,12 +30,12 @@ impl StagedSet {
     pub(super) async fn stage(&self, change: PendingChange) -> Result<SqlChange, Failure> {
         let target = &self.target;
         let write_set_bytes = target.shard.limits().write_set_bytes;
-        let catalog = target.context.node.catalog.current()?;
-        let contents = match catalog.require_level(SQL_DELTAS) {
-            Ok(()) => change.cheapest_staging(write_set_bytes),
-            Err(_) => StagedContents::WholeDatabase,
+        let level = target.context.node.catalog.current()?.feature_level()?;
+        let contents = if level.has_reached(SQL_DELTAS) {
+            change.cheapest_staging(write_set_bytes)
+        } else {
+            StagedContents::WholeDatabase
         };
-        drop(catalog);
 
         let prepare = move |_: &Target| StagedChange::new(change, contents);
         let mut change = target.blocking(prepare).await?;

@@ -120,7 +120,7 @@ fn import(
     let mut ids = stored.iter().filter_map(|timer| timer.id.as_ref());
     if ids.any(engine::is_qualified) {
         let catalog = evaluator.node.catalog.current()?;
-        catalog.require_level(SAFE_DEFAULTS)?;
+        catalog.feature_level()?.require(SAFE_DEFAULTS)?;
     }
 
     spare_from_drops(evaluator, transaction, before)?;
