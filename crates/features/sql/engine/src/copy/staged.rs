@@ -1,6 +1,9 @@
 //! Divides a change that is too large for one write set into parts, which are staged as a new set
 //! of pages.
 
+use std::collections::BTreeMap;
+use std::mem;
+
 use bytes::Bytes;
 use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::tables::database_pages::{PageKeys, delta_of};
@@ -24,11 +27,13 @@ pub enum StagedContents {
 /// A change whose pages are being staged.
 pub struct StagedChange {
     change: PendingChange,
+    /// The stored form of the written pages that no part has yet. `change` no longer has them.
+    encoded_pages: BTreeMap<u32, Bytes>,
     stored_keys: PageKeys,
     contents: StagedContents,
     /// The pages of the set, in ascending order.
     numbers: Vec<u32>,
-    /// The parts so far have this many pages, which are no longer in `change`.
+    /// The parts so far have this many pages.
     staged_pages: usize,
     /// By how much the stored form of the database's pages grows.
     page_growth_bytes: i64,
@@ -60,14 +65,22 @@ impl StagedChange {
     ///
     /// # Errors
     /// `INTERNAL` if one of these is missing.
-    pub fn new(change: PendingChange, contents: StagedContents) -> Result<StagedChange, Failure> {
+    pub fn new(
+        mut change: PendingChange,
+        contents: StagedContents,
+    ) -> Result<StagedChange, Failure> {
+        let encoded_pages: BTreeMap<u32, Bytes> = mem::take(&mut change.written.pages)
+            .into_iter()
+            .map(|(number, written)| (number, page::encode(&written)))
+            .collect();
         let numbers = match contents {
             StagedContents::WholeDatabase => (1..=change.written.page_count).collect(),
-            StagedContents::Delta => change.written.pages.keys().copied().collect(),
+            StagedContents::Delta => encoded_pages.keys().copied().collect(),
         };
         let mut staged = StagedChange {
             stored_keys: PageKeys::new(&change.id, &change.entry),
             change,
+            encoded_pages,
             contents,
             numbers,
             staged_pages: 0,
@@ -78,17 +91,16 @@ impl StagedChange {
     }
 
     fn measure_page_growth(&self) -> Result<i64, Failure> {
-        let written = &self.change.written;
         let stored_count = self.change.entry.page_count;
 
         let mut growth_bytes = 0;
-        for (&number, page) in &written.pages {
-            growth_bytes += page::encode(page).len() as i64;
+        for (&number, page) in &self.encoded_pages {
+            growth_bytes += page.len() as i64;
             if number <= stored_count {
                 growth_bytes -= self.stored_page_bytes(number)?;
             }
         }
-        for number in written.page_count + 1..=stored_count {
+        for number in self.change.written.page_count + 1..=stored_count {
             growth_bytes -= self.stored_page_bytes(number)?;
         }
         Ok(growth_bytes)
@@ -129,8 +141,8 @@ impl StagedChange {
             ..StagedPages::default()
         };
         for &number in numbers {
-            let page = match self.change.written.pages.remove(&number) {
-                Some(written) => page::encode(&written),
+            let page = match self.encoded_pages.remove(&number) {
+                Some(encoded) => encoded,
                 None => self.stored_page(number)?,
             };
             part.pages.push(page);

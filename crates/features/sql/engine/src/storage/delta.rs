@@ -19,9 +19,6 @@ use crate::storage::keys::{entry_key, page_key, page_prefix};
 use crate::storage::page;
 use crate::storage::stored::entry;
 
-/// Upper bound on what the stored form adds to a page.
-const ENCODING_BYTES_MAX: usize = 2;
-
 /// Merges the next part of a database's delta, if it has one. Each page counts as a removed key.
 ///
 /// # Errors
@@ -75,6 +72,6 @@ fn pages_per_part(transaction: &Transaction<'_>, entry: &StoredDatabase, prefix:
     let part_bytes = PART_BYTES.min(room_bytes / 2);
 
     let key_bytes = prefix.len() + size_of::<u32>();
-    let bytes_per_page = entry.page_bytes as usize + ENCODING_BYTES_MAX + 2 * key_bytes;
+    let bytes_per_page = entry.page_bytes as usize + page::HEADER_BYTES + 2 * key_bytes;
     (part_bytes / bytes_per_page).max(1)
 }

@@ -12,15 +12,16 @@ use std::ops::Range;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 
-const LENGTH: usize = 2;
-/// Maximum number of bytes before the run, since this number must fit in [`LENGTH`] bytes. No page
-/// needs more: the largest page is 64 KiB, and if there is no run, this number is 0.
+/// The bytes with which the stored form begins. It adds no more than these to a page.
+pub(crate) const HEADER_BYTES: usize = 2;
+/// Maximum number of bytes before the run, since this number must fit in the header. No page needs
+/// more: the largest page is 64 KiB, and if there is no run, this number is 0.
 const HEAD_MAX: usize = u16::MAX as usize;
 
 /// Encodes a page. Equal pages have equal encodings.
 pub(crate) fn encode(page: &[u8]) -> Bytes {
     let Range { start, end } = longest_run_of_zeros(page);
-    let mut stored = Vec::with_capacity(LENGTH + page.len() - (end - start));
+    let mut stored = Vec::with_capacity(HEADER_BYTES + page.len() - (end - start));
     stored.extend((start as u16).to_be_bytes());
     stored.extend_from_slice(&page[..start]);
     stored.extend_from_slice(&page[end..]);
@@ -30,7 +31,7 @@ pub(crate) fn encode(page: &[u8]) -> Bytes {
 /// Decodes a stored page into `page`. Returns false if the stored bytes are invalid or do not fit.
 #[must_use]
 pub(crate) fn decode(stored: &[u8], page: &mut [u8]) -> bool {
-    let Some((length, contents)) = stored.split_first_chunk::<LENGTH>() else {
+    let Some((length, contents)) = stored.split_first_chunk::<HEADER_BYTES>() else {
         return false;
     };
     let head_bytes = usize::from(u16::from_be_bytes(*length));

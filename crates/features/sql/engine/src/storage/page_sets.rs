@@ -32,6 +32,18 @@ struct DatabaseSet {
     id: u64,
 }
 
+/// What a database uses a set for.
+#[derive(PartialEq, Eq)]
+enum SetRole {
+    /// It has the database's pages, which number `page_count`.
+    Main {
+        page_count: u32,
+    },
+    /// It has newer versions of some of them.
+    Delta,
+    Unused,
+}
+
 impl DatabaseSet {
     fn new(database: &DatabaseId, id: u64) -> Self {
         DatabaseSet {
@@ -40,16 +52,20 @@ impl DatabaseSet {
         }
     }
 
-    /// Returns the database's entry, if that names this set.
-    fn owner(&self, transaction: &Transaction<'_>) -> Result<Option<StoredDatabase>, Failure> {
-        let present = entry(transaction, &self.database)?;
-        Ok(present.filter(|present| present.page_set == self.id))
-    }
+    /// Returns what the database's entry uses this set for.
+    fn role(&self, transaction: &Transaction<'_>) -> Result<SetRole, Failure> {
+        let Some(present) = entry(transaction, &self.database)? else {
+            return Ok(SetRole::Unused);
+        };
 
-    /// Whether the database's entry names this set as its delta.
-    fn is_delta(&self, transaction: &Transaction<'_>) -> Result<bool, Failure> {
-        let delta = entry(transaction, &self.database)?.and_then(|present| present.delta);
-        Ok(delta.is_some_and(|delta| delta.page_set == self.id))
+        if present.page_set == self.id {
+            let page_count = present.page_count;
+            return Ok(SetRole::Main { page_count });
+        }
+        match present.delta {
+            Some(delta) if delta.page_set == self.id => Ok(SetRole::Delta),
+            _ => Ok(SetRole::Unused),
+        }
     }
 
     /// Whether the staging of this set may begin: it is neither recorded, nor in use, nor set 0.
@@ -57,7 +73,7 @@ impl DatabaseSet {
         if page_sets::has_record(self, transaction)? {
             return Ok(false);
         }
-        Ok(self.owner(transaction)?.is_none() && self.id != 0)
+        Ok(self.role(transaction)? == SetRole::Unused && self.id != 0)
     }
 }
 
@@ -76,15 +92,16 @@ impl Stageable for DatabaseSet {
     }
 
     fn unused_pages(&self, transaction: &Transaction<'_>) -> Result<Option<Range<Bytes>>, Failure> {
-        if self.is_delta(transaction)? {
-            return Err(Failure::bug(
-                "a sweep must merge a delta before it deletes it",
-            ));
-        }
-
-        // Set 0 is used again if the database was created anew. Only pages after that database's
-        // end are left over.
-        let used_pages = self.owner(transaction)?.map_or(0, |owner| owner.page_count);
+        let used_pages = match self.role(transaction)? {
+            // Set 0 is used again if the database was created anew. Only pages after that
+            // database's end are left over.
+            SetRole::Main { page_count } => page_count,
+            SetRole::Unused => 0,
+            SetRole::Delta => {
+                let problem = "a sweep must merge a delta before it deletes it";
+                return Err(Failure::bug(problem));
+            }
+        };
 
         let prefix = page_prefix(&self.database, self.id);
         let start = page_key(&prefix, used_pages.saturating_add(1));
@@ -93,7 +110,7 @@ impl Stageable for DatabaseSet {
     }
 
     fn merge(&self, transaction: &mut Transaction<'_>) -> Result<u32, Failure> {
-        if !self.is_delta(transaction)? {
+        if self.role(transaction)? != SetRole::Delta {
             return Ok(0);
         }
         Ok(merge_delta(transaction, &self.database)?.removed)
