@@ -146,7 +146,7 @@ impl Features {
             restore: RestoredSecurity::new(&security, &path.evaluators),
             recovery: security.erasure().clone(),
         };
-        let history = History::new(path, control, &config.stores, archivers, hooks);
+        let history = History::new(path, control, archivers, hooks);
         let audit = AuditLog::new(
             path,
             &config.data_dir.join("audit"),

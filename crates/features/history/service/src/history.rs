@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use cirrus_archive::Stores;
 use cirrus_auth::Action;
 use cirrus_control_plane::jobs::Jobs;
 use cirrus_control_plane::{ControlPlane, Recovery, RecoveryPeers, RestoreLock, SecurityRecovery};
@@ -55,7 +54,6 @@ impl History {
     pub fn new(
         path: &RequestPath,
         control: &ControlPlane,
-        stores: &Stores,
         archivers: Arc<Archivers>,
         security: SecurityHooks,
     ) -> Arc<History> {
@@ -76,7 +74,7 @@ impl History {
         let restore_lock =
             RestoreLock::new(&path.cluster, &control.surveyor, editor, &recovery_peers);
         let cluster_restore = ClusterRestore::new(
-            stores.clone(),
+            archivers.stores.clone(),
             keys.clone(),
             security.restore,
             path,

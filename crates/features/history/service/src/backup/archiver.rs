@@ -247,7 +247,8 @@ impl Reports {
 
 /// This node's progress for each URL to which the cluster writes.
 pub struct Archivers {
-    pub(super) stores: Stores,
+    /// Opens archives at the cluster's feature level.
+    pub(crate) stores: Stores,
     path: RequestPath,
     archivers: Mutex<BTreeMap<ArchiveKey, Arc<Archiver>>>,
     /// What is late in the cluster's archive, if anything is.

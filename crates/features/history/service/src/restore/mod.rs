@@ -109,9 +109,8 @@ impl ClusterRestore {
         path: &RequestPath,
         lock: &Arc<RestoreLock>,
     ) -> Arc<Self> {
-        let cluster = path.cluster.clone();
         Arc::new(ClusterRestore {
-            stores: stores.at_level(move || cluster.feature_level()),
+            stores,
             keys,
             security,
             path: path.clone(),
