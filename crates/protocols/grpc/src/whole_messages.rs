@@ -185,10 +185,13 @@ impl Splitter {
             // Otherwise, a length prefix comes next. If none of it has arrived, a message begins.
             if self.prefix.is_empty() {
                 self.messages_begun += 1;
-                // A part that is exactly one message needs no splitting.
-                if length(&part).is_some_and(|length| PREFIX_BYTES + length == part.len()) {
-                    self.ready_parts.push_back(part);
-                    return;
+                // A message that has arrived whole stays in one piece.
+                if let Some(length) = length(&part)
+                    && PREFIX_BYTES + length <= part.len()
+                {
+                    let message = part.split_to(PREFIX_BYTES + length);
+                    self.ready_parts.push_back(message);
+                    continue;
                 }
             }
             self.take_prefix(&mut part);
