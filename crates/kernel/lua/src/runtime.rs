@@ -32,6 +32,7 @@ use crate::result_type::convert_declared_lists;
 use crate::stack::{Frame, take_stack};
 use crate::values::from_lua;
 use crate::vm::machine::{Parameters, VirtualMachine};
+use crate::vm::value_stack::Results;
 
 /// Maximum number of compiled libraries that a runtime keeps.
 const CACHED_LIBRARIES_MAX: usize = 64;
@@ -598,21 +599,18 @@ fn run_script(
 
 /// Returns a function's first result. Dropping the others would let `return nil, "sold out"` look
 /// like a success, and `return kv.scan(prefix)` like a complete list.
-fn only_result(
-    mut values: mlua::MultiValue,
-    invocation: &Invocation<'_>,
-) -> Result<mlua::Value, Failure> {
+fn only_result(results: Results, invocation: &Invocation<'_>) -> Result<mlua::Value, Failure> {
     let is_strict = invocation.typed_result && invocation.strict_returns;
-    if is_strict && values.iter().skip(1).any(|value| !value.is_nil()) {
+    if is_strict && results.others.iter().any(|value| !value.is_nil()) {
         let message = format!(
             "{} returned {} values, but a procedure has one result; return a table, or keep the \
              first value with parentheses: return (f())",
             invocation.function,
-            values.len()
+            1 + results.others.len()
         );
         return Err(Failure::new(Reason::ProcedureFailed, message));
     }
-    Ok(values.pop_front().unwrap_or_default())
+    Ok(results.first)
 }
 
 /// Runs the top level of each library, and returns the called function. At the function's first

@@ -22,7 +22,7 @@ use cirrus_proto::v1::LuaModule;
 use cirrus_proto::{Failure, Reason};
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::state::{GcIncParams, GcMode};
-use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
+use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, Table, Value};
 
 use crate::api::extension::Extension;
 use crate::api::pure::Context;
@@ -515,7 +515,7 @@ impl VirtualMachine {
         export: &Export,
         parameters: Parameters<'_>,
         access: &mut Access<'_, '_>,
-    ) -> mlua::Result<MultiValue> {
+    ) -> mlua::Result<value_stack::Results> {
         access.set_environment(export.environment.clone());
         self.call_with_hooks(export, parameters, access)
             .or_else(|error| {
@@ -530,7 +530,7 @@ impl VirtualMachine {
         export: &Export,
         parameters: Parameters<'_>,
         access: &mut Access<'_, '_>,
-    ) -> mlua::Result<MultiValue> {
+    ) -> mlua::Result<value_stack::Results> {
         let results = self.gate.lend(access, || {
             if export.may_have_hooks {
                 call_if_defined(&export.environment, &self.names.begin)?;

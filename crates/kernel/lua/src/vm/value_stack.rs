@@ -101,13 +101,22 @@ pub fn create_string(lua: &Lua, bytes: &[u8]) -> mlua::Result<LuaString> {
     })
 }
 
+/// What a function has returned.
+pub(crate) struct Results {
+    /// Nil if it has returned nothing.
+    pub(crate) first: Value,
+    /// Usually empty, and then without an allocation.
+    pub(crate) others: MultiValue,
+}
+
 /// Calls a function with all values that `push_arguments` leaves on the stack.
 #[inline]
 pub(crate) fn call(
     function: &Function,
     push_arguments: impl FnOnce(&mut Builder<'_>) -> mlua::Result<()> + Send,
-) -> mlua::Result<MultiValue> {
-    function.call(Arguments(push_arguments))
+) -> mlua::Result<Results> {
+    let (first, others) = function.call(Arguments(push_arguments))?;
+    Ok(Results { first, others })
 }
 
 struct Arguments<F>(F);
