@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::CPU;
@@ -91,7 +91,8 @@ pub(super) struct UserLoad {
 
 /// A caller or a user, and what it has taken of the node.
 pub(super) struct Tenant {
-    pub(super) name: Bytes,
+    /// With many users, most requests create a tenant, so a usual name takes no allocation.
+    pub(super) name: SmallVec<[u8; 40]>,
     running: usize,
     /// The requests that wait for their turn, and their order.
     pub(super) waiting: usize,
@@ -277,7 +278,7 @@ impl Ledger {
             self.totals.known.fetch_add(1, Ordering::Relaxed);
         }
         let tenant = entry.or_insert_with(|| Tenant {
-            name: Bytes::copy_from_slice(name),
+            name: SmallVec::from_slice(name),
             running: 0,
             waiting: 0,
             queue: None,

@@ -413,7 +413,7 @@ impl Shares {
             for tenant in ledger.lock().tenants.values() {
                 let rates = tenant.rates(now);
                 usage.push(Usage {
-                    user: tenant.name.clone(),
+                    user: tenant.name.to_vec().into(),
                     requests_per_second: rates.requests,
                     cpu_percent: rates.cpu_s * 100.0,
                     refused_per_second: rates.refused,

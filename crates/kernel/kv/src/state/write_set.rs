@@ -13,6 +13,7 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::merge::{Direction, scan_merged};
+use smallvec::SmallVec;
 
 use crate::state::bounds::check_write_set;
 use crate::state::emptied_ranges::EmptiedRanges;
@@ -26,7 +27,8 @@ const LINEAR_WRITES: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
-    writes: Vec<Write>,
+    /// Most commands write so few keys that the list needs no allocation.
+    writes: SmallVec<[Write; 4]>,
     /// The position of each key's newest write. The map is only filled while there are more than
     /// [`LINEAR_WRITES`] writes.
     newest: PerTable<BTreeMap<Bytes, usize>>,
@@ -236,7 +238,6 @@ impl WriteSet {
 
     /// Returns the newest write of each key.
     pub(crate) fn into_effects(self) -> Vec<Effect> {
-        // `collect` would reuse the list, and then reallocate it for the effects' other size.
         let mut effects = Vec::with_capacity(self.writes.len());
         let newest = self.writes.into_iter().filter(|write| !write.is_superseded);
         effects.extend(newest.map(Write::into_effect));

@@ -10,8 +10,9 @@ use bytes::{BufMut as _, Bytes};
 use cirrus_proto::codec::framing::{self, PREFIX_BYTES, UNCOMPRESSED};
 use cirrus_proto::v1::{self, Unordered};
 use cirrus_proto::{Failure, PipelineFields, Reason};
-use prost::encoding::{self, DecodeContext, decode_key, skip_field};
+use prost::encoding::{self, DecodeContext, WireType, decode_key, skip_field};
 use prost::{DecodeError, Message};
+use smallvec::SmallVec;
 use tonic::Code;
 
 use crate::transport::attempt::ANSWER_BYTES_MAX;
@@ -81,7 +82,7 @@ impl Envelope {
                 }
                 _ if RESPONSE_FIELDS.contains(&field) => {
                     envelope.field = field;
-                    encoding::bytes::merge(wire_type, &mut envelope.message, rest, context)?;
+                    envelope.message = copy_message(field, wire_type, rest)?;
                 }
                 _ => skip_field(wire_type, field, rest, context)?,
             }
@@ -102,6 +103,18 @@ impl Envelope {
             Err(status) => AttemptError::from(status),
         })
     }
+}
+
+/// Takes the message that follows a field's key. A short one shares its allocation with the
+/// reference count that its decoded fields will need.
+fn copy_message(field: u32, wire_type: WireType, rest: &mut &[u8]) -> Result<Bytes, DecodeError> {
+    encoding::check_wire_type(WireType::LengthDelimited, wire_type)?;
+    let mut message = *rest;
+    skip_field(wire_type, field, rest, DecodeContext::default())?;
+
+    let length = prost::decode_length_delimiter(&mut message)?;
+    let copy = SmallVec::<[u8; 64]>::from_slice(&message[..length]);
+    Ok(Bytes::from_owner(copy))
 }
 
 /// Cuts the data of a stream into its answers.
