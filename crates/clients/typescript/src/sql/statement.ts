@@ -41,7 +41,15 @@ export function encodeStatement({ sql, params = [] }: Statement): SqlStatement {
 /** Returns the result in the protocol's message. */
 export function decodeResult<Shape = Row>(result: SqlResult): StatementResult<Shape> {
   const columns = result.columns.map((column) => column.name);
-  const rows = result.rows.map(({ cells }) => Object.fromEntries(columns.map((name, index) => [name, decodeCell(cells[index])])) as Shape);
+  // Copying one object is much cheaper than building each. Its own properties also make "__proto__" a name like any other.
+  const blankRow: Row = Object.fromEntries(columns.map((name) => [name, null]));
+  const rows = result.rows.map(({ cells }) => {
+    const row = { ...blankRow };
+    columns.forEach((name, index) => {
+      row[name] = decodeCell(cells[index]);
+    });
+    return row as Shape;
+  });
   return { columns, rows, affectedRows: Number(result.affectedRows), lastInsertRowid: toNumberIfExact(result.lastInsertRowid) };
 }
 
@@ -54,10 +62,15 @@ export function onlyResult<Shape = Row>([result]: readonly SqlResult[]): Stateme
 export function encodeCell(value: Cell | boolean): SqlCell {
   if (value === null) return create(SqlCellSchema, { kind: { case: "null", value: {} } });
   if (typeof value === "boolean") return encodeCell(Number(value));
-  if (typeof value === "number" || typeof value === "bigint") return create(SqlCellSchema, { kind: encodeNumber(value) });
-  if (typeof value === "string") return create(SqlCellSchema, { kind: { case: "text", value } });
-  if (value instanceof Uint8Array) return create(SqlCellSchema, { kind: { case: "blob", value } });
+  if (typeof value === "number" || typeof value === "bigint") return messageOf(encodeNumber(value));
+  if (typeof value === "string") return messageOf({ case: "text", value });
+  if (value instanceof Uint8Array) return messageOf({ case: "blob", value });
   throw new TypeError(`unsupported type for an SQL parameter: ${Object.prototype.toString.call(value)}`);
+}
+
+/** Much cheaper than `create`, which sets each field by reflection. */
+function messageOf(kind: SqlCell["kind"]): SqlCell {
+  return { $typeName: "cirrus.v1.SqlCell", kind };
 }
 
 /** Returns the value in the protocol's message. */

@@ -157,6 +157,7 @@ test("cells keep their types, and a failed transaction changes nothing", async (
   await assert.rejects(cells.transaction(["DELETE FROM cells", twice, twice]), { reason: "SQL_CONSTRAINT" });
   assert.deepEqual(await cells.query("SELECT value FROM cells ORDER BY rowid"), values.map((value) => ({ value })));
   assert.deepEqual(await cells.query("SELECT $yes AS yes", { $yes: true }), [{ yes: 1 }]);
+  assert.deepEqual(await cells.query("SELECT x'01' AS __proto__, 1 AS n, 2 AS n"), [{ ["__proto__"]: Uint8Array.of(1), n: 2 }]);
   await cells.remove();
   await assert.rejects(cells.remove(), { reason: "DATABASE_NOT_FOUND" });
 });
