@@ -1,9 +1,10 @@
 //! What a node says about the cluster's settings, events and backups includes every acknowledged
-//! change, even while the catalog elects a leader.
+//! change, even while the catalog elects a leader. A node that has long had no leader says so.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use cirrus_proto::v1::GetSettingsRequest;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::command_line::CommandLine;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::placement::set;
 use cirrus_tests::wait::eventually;
@@ -36,5 +37,33 @@ async fn not_even_from_a_node_that_has_missed_it() -> TestResult {
     })
     .await?;
     assert_eq!(first_answer, acknowledged);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_draws_conclusions_from_a_node_that_has_lost_its_leader() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions::default()).await?;
+    let cirrus = CommandLine {
+        endpoints: cluster.endpoint(1)?,
+        ..cluster.command_line()
+    };
+    let wait_for_status = async |is_outdated: bool| {
+        eventually("the status says whether it is current", async || {
+            let shown = cirrus.run(&["backup", "status"]).await?.output;
+            ensure!(shown.contains("archive"), "{shown}");
+            ensure!(shown.contains("has no leader") == is_outdated, "{shown}");
+            Ok(())
+        })
+        .await
+    };
+    wait_for_status(false).await?;
+
+    cluster.kill9(2).await?;
+    cluster.kill9(3).await?;
+    wait_for_status(true).await?;
+
+    let listed = cirrus.run(&["backup", "list"]).await?;
+    assert!(listed.errors.contains("has no leader"), "{listed:?}");
+    assert!(!listed.errors.contains("no backup archive"), "{listed:?}");
     Ok(())
 }

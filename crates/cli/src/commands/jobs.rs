@@ -12,7 +12,7 @@ use cirrus_proto::json::array;
 use cirrus_proto::json_object;
 use serde_json::{Value, json};
 
-use super::backup::{create, restore};
+use super::backup::{self, create, restore};
 use super::history::user_jobs;
 use super::procedures::backfill;
 use crate::arguments::{Format, Global, JobsArgs, JobsCommand};
@@ -180,7 +180,7 @@ async fn cancel_restore(client: &Client, job_id: u64) -> Result<(), CommandError
     client.admin().cancel_restore(job_id).await?;
     let mut shown_problem = String::new();
     loop {
-        let restore = client.admin().backup_status().await?.restore;
+        let restore = backup::current_status(client).await?.restore;
         let Some(restore) = restore.filter(|restore| restore.job_id == job_id) else {
             return Ok(());
         };

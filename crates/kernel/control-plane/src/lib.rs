@@ -70,7 +70,7 @@ pub use recovery::reconciliation::SecurityRecovery;
 pub use recovery::restore_lock::{NO_TOKEN, RestoreChange, RestoreLock};
 pub use recovery::{ArchiveProbe, Recovery};
 pub use replicas::leftovers::{LeftoverSweep, PageSweep};
-pub use status::survey::{Survey, Surveyor};
+pub use status::survey::{Freshness, Survey, Surveyor};
 pub use status::timer_warnings::add_timer_counts;
 pub use status::{LocalStatus, ReportedConfig};
 pub use stops::lease::{StopLease, StopLeases};

@@ -74,17 +74,7 @@ impl Records {
     /// NO_LEADER, NOT_READY, DEADLINE_EXCEEDED.
     pub async fn learn_rights(&self, deadline: Instant) -> Result<u64, Failure> {
         self.path.cluster.check_knows_cluster()?;
-        let late = |_| {
-            Failure::new(
-                Reason::NoLeader,
-                "the caller's permissions cannot be checked, because the catalog (the cluster's \
-                 metadata) is unavailable; retry shortly",
-            )
-        };
-        let index = tokio::time::timeout_at(deadline, self.path.reader.log_end(CATALOG_SHARD))
-            .await
-            .map_err(late)??
-            .index;
+        let index = self.path.catch_up_with_catalog(deadline).await?;
         self.learn_rights_at(index, deadline).await?;
         self.path.evaluators.rights().note_caught_up();
         Ok(index)

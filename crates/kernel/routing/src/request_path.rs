@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::Connector;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{execute_request, execute_response};
 use cirrus_proto::limits::{CurrentLimits, SqlLimits};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Recipient, Replication};
 use futures::future::join;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::fan_out::{Answers, ask_all};
 use crate::peers::ANY_SHARD;
-use crate::{ClusterView, PeerClient, ReplicaReader, Router};
+use crate::{ClusterView, PeerClient, ReplicaReader, Router, no_catalog};
 
 /// What all other parts of a node build on. A clone refers to the same parts.
 #[derive(Clone)]
@@ -53,6 +53,25 @@ impl RequestPath {
             router,
             reader,
         }
+    }
+
+    /// Waits until this node's replica of the catalog has applied every change that was
+    /// acknowledged before this call, and returns that index. Waits for an election, too.
+    ///
+    /// # Errors
+    /// NOT_READY, DEADLINE_EXCEEDED, and the retryable errors of a read, such as NO_LEADER.
+    pub async fn catch_up_with_catalog(&self, deadline: Instant) -> Result<u64, Failure> {
+        let Ok(end) = timeout_at(deadline, self.reader.log_end(CATALOG_SHARD)).await else {
+            let text = "the catalog (the cluster's metadata) has no leader that answers; retry, \
+                        and check `cirrus status` if the error persists";
+            return Err(Failure::new(Reason::NoLeader, text));
+        };
+        let index = end?.index;
+
+        let replica = self.replication.shard(CATALOG_SHARD);
+        let replica = replica.ok_or_else(no_catalog)?;
+        replica.wait_applied(index, deadline).await?;
+        Ok(index)
     }
 
     /// Like [`PeerClient::ask`], for all members at once, with a question about a node as a whole.

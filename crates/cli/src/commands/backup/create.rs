@@ -9,7 +9,7 @@ use cirrus_client::v1::{Backup, BackupTargetStatus, CreateBackupRequest, CreateB
 use cirrus_proto::json::ToJson;
 use cirrus_proto::json_object;
 
-use super::{LINE_INTERVAL, progress_bar};
+use super::{LINE_INTERVAL, OUTDATED, progress_bar};
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, size, time_with_ms};
@@ -88,6 +88,14 @@ async fn wait(
             Ok(status) => status,
             Err(error) => return Err(stopped_waiting(error.into(), &begun.url)),
         };
+        if status.may_be_outdated {
+            if healthy_at.elapsed() > STUCK_MAX {
+                return Err(stopped_waiting(CommandError::local(OUTDATED), &begun.url));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
+        }
+
         // `running` is the number of the running backup, or 0 if none is running.
         let running_target = status
             .targets

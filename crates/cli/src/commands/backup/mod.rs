@@ -8,7 +8,9 @@ mod status;
 
 use std::time::Duration;
 
-use cirrus_client::v1::{BackupSchedule, CreateBackupRequest, Retention};
+use cirrus_client::Client;
+use cirrus_client::v1::{BackupSchedule, CreateBackupRequest, GetBackupStatusResponse, Retention};
+use cirrus_proto::{Failure, Reason};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
@@ -18,6 +20,9 @@ use crate::output;
 
 /// How often to print the progress if standard error is no terminal.
 pub(super) const LINE_INTERVAL: Duration = Duration::from_secs(10);
+/// What `may_be_outdated` in a status means.
+const OUTDATED: &str = "the node has no leader for the cluster's metadata, so it may \
+                                   not know the current state of backups and restores";
 
 pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
     match command {
@@ -49,11 +54,22 @@ pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
     }
 }
 
+/// Returns the status of backups. Fails if it may lack acknowledged changes.
+pub(super) async fn current_status(
+    client: &Client,
+) -> Result<GetBackupStatusResponse, CommandError> {
+    let status = client.admin().backup_status().await?;
+    if status.may_be_outdated {
+        return Err(Failure::new(Reason::NoLeader, OUTDATED).into());
+    }
+    Ok(status)
+}
+
 /// Sets the schedule, or ends it if there is no `every_ms`. Without `keep`, the cluster keeps as
 /// many backups as before.
 async fn set_schedule(global: &Global, every_ms: Option<u64>, keep: Option<Retention>) -> Outcome {
     let client = global.client().await?;
-    let targets = client.admin().backup_status().await?.targets;
+    let targets = current_status(&client).await?.targets;
     let earlier_keep = targets.iter().find_map(|target| target.schedule?.keep);
 
     let schedule = match every_ms {
@@ -74,7 +90,7 @@ async fn set_schedule(global: &Global, every_ms: Option<u64>, keep: Option<Reten
 /// Makes the cluster stop writing to a URL or, without one, to its archive.
 async fn stop(global: &Global, url: Option<String>) -> Outcome {
     let client = global.client().await?;
-    let targets = client.admin().backup_status().await?.targets;
+    let targets = current_status(&client).await?.targets;
     let answer = client.admin().stop_backups(url.unwrap_or_default()).await?;
 
     let stopped_url = answer.url;
@@ -101,9 +117,12 @@ async fn url_or_archive(global: &Global, url: Option<String>) -> Result<String, 
     }
 
     let client = global.client().await?;
-    let targets = client.admin().backup_status().await?.targets;
-    match targets.into_iter().find(|target| target.is_archive) {
+    let status = client.admin().backup_status().await?;
+    match status.targets.into_iter().find(|target| target.is_archive) {
         Some(archive) => Ok(archive.url),
+        None if status.may_be_outdated => Err(CommandError::local(format!(
+            "{OUTDATED}; pass the URL of a backup location"
+        ))),
         None => Err(CommandError::local(
             "the cluster has no backup archive; pass the URL of a backup location",
         )),

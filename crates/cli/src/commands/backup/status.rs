@@ -12,6 +12,7 @@ use comfy_table::Table;
 use humantime::format_duration;
 use serde_json::{Value, json};
 
+use super::OUTDATED;
 use crate::arguments::Global;
 use crate::failure::Outcome;
 use crate::output::{self, on_one_line, size, time, time_with_ms};
@@ -22,12 +23,16 @@ pub(super) async fn run(global: &Global) -> Outcome {
         "targets": array(&status.targets, target_object),
         "recent": status.recent.to_json(),
         "origin": status.origin.as_ref().map(origin_object),
+        "may_be_outdated": status.may_be_outdated,
     });
     output::conclude(global.output, &text(&status), &object)
 }
 
 fn text(status: &GetBackupStatusResponse) -> String {
     let mut table = output::table([]);
+    if status.may_be_outdated {
+        add_row(&mut table, "warning", OUTDATED);
+    }
     if !status.targets.iter().any(|target| target.is_archive) {
         let advice = "none: `cirrus backup create URL` begins one";
         add_row(&mut table, "archive", advice);

@@ -14,6 +14,7 @@ use cirrus_proto::{counted, from_hex, json_object};
 use serde_json::{Value, json};
 
 use crate::arguments::{Global, KeyCommand};
+use crate::commands::backup;
 use crate::confirmation::confirm;
 use crate::failure::{CommandError, Outcome, success_if};
 use crate::output::{self, argument_bytes, cell, on_one_line, time};
@@ -224,12 +225,12 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, is_confirmed: b
 
     let erased = client.admin().erase_users(request).await?;
     // The erasure has happened, so its report must not fail for lack of this list.
-    let backups = match client.admin().backup_status().await {
+    let backups = match backup::current_status(&client).await {
         Ok(status) => status.recent,
         Err(error) => {
             output::explain(format!(
                 "This report omits the affected backups, because listing them failed: {}",
-                error.message
+                error.message()
             ));
             Vec::new()
         }

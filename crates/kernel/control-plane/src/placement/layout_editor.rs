@@ -177,7 +177,7 @@ impl LayoutEditor {
     ) -> Result<T, Failure> {
         let mut retries = RETRY.start_until(deadline);
         loop {
-            let survey = self.surveyor.catch_up(deadline).await?;
+            let survey = self.surveyor.survey_and_catch_up(deadline).await?;
             let before = self.path.cluster.layout();
             let mut draft = Draft::new((*before).clone(), survey.observed());
             let change = change.clone();

@@ -68,7 +68,7 @@ impl Placement {
         _: ListEventsRequest,
         deadline: Instant,
     ) -> Result<ListEventsResponse, Failure> {
-        self.surveyor.catch_up(deadline).await?;
+        self.surveyor.try_to_catch_up(deadline).await?;
         let shard = local_catalog(&self.path)?;
         Ok(ListEventsResponse {
             events: catalog::events(&shard.view())?,
@@ -84,7 +84,7 @@ impl Placement {
         _: FinalizeUpgradeRequest,
         deadline: Instant,
     ) -> Result<FinalizeUpgradeResponse, Failure> {
-        let survey = self.surveyor.catch_up(deadline).await?;
+        let survey = self.surveyor.survey_and_catch_up(deadline).await?;
         if !self
             .path
             .replication

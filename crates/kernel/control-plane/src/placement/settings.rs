@@ -26,7 +26,7 @@ impl Placement {
         _: GetSettingsRequest,
         deadline: Instant,
     ) -> Result<GetSettingsResponse, Failure> {
-        self.surveyor.catch_up(deadline).await?;
+        self.surveyor.try_to_catch_up(deadline).await?;
         Ok(GetSettingsResponse {
             versions: versions(&self.path.cluster.layout()),
         })

@@ -59,7 +59,8 @@ impl RestoreLock {
     /// Returns a layout that has all acknowledged changes.
     ///
     /// # Errors
-    /// NOT_READY, DEADLINE_EXCEEDED.
+    /// NOT_READY, DEADLINE_EXCEEDED; NO_LEADER if this node is cut off from the catalog's leader,
+    /// so that its client turns to another node.
     pub async fn latest_layout(&self) -> Result<Arc<StoredLayout>, Failure> {
         self.surveyor
             .catch_up(Instant::now() + REQUEST_TIMEOUT)

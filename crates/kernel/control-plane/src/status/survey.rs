@@ -12,7 +12,7 @@ use cirrus_proto::v1::{NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Recipient, Shard};
 use cirrus_routing::{RequestPath, ask_all, no_catalog};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::LocalStatus;
 use super::warnings::{findings, has_hung_disk, notes};
@@ -32,6 +32,15 @@ pub struct Survey {
     others: BTreeMap<u64, StatusResponse>,
     /// For each shard whose split was not complete when the survey began, the shard that is split.
     parents: BTreeMap<u32, u32>,
+}
+
+/// Whether a node's layout has all acknowledged changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// The catalog's leader has confirmed that.
+    Current,
+    /// The node has no leader to ask.
+    Unknown,
 }
 
 /// A survey for clients' requests.
@@ -90,32 +99,52 @@ impl Surveyor {
         status
     }
 
-    /// Surveys the nodes, and waits until this node's layout includes every change that the
-    /// catalog has acknowledged. Waits for an election. If a leader is overdue, the layout stays
-    /// as it is, so that operators can still look at it.
+    /// Waits until this node's layout includes every change that the catalog has acknowledged.
+    /// Waits for an election, too.
     ///
     /// # Errors
     /// NOT_READY, DEADLINE_EXCEEDED, and the retryable errors of a read, such as NO_LEADER.
-    pub async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
+    pub async fn catch_up(&self, deadline: Instant) -> Result<(), Failure> {
+        self.check_has_catalog()?;
+        self.path.catch_up_with_catalog(deadline).await?;
+        self.read_catalog().await
+    }
+
+    /// Like [`Self::catch_up`], with the same errors. But if the catalog's leader is overdue, the
+    /// layout stays as it is, so that operators can still look at it during an outage.
+    pub async fn try_to_catch_up(&self, deadline: Instant) -> Result<Freshness, Failure> {
+        self.check_has_catalog()?;
+        let freshness = match self.path.catch_up_with_catalog(deadline).await {
+            Ok(_) => Freshness::Current,
+            Err(_) if self.path.router.leader_of(CATALOG_SHARD).is_overdue => Freshness::Unknown,
+            Err(failure) => return Err(failure),
+        };
+
+        self.read_catalog().await?;
+        Ok(freshness)
+    }
+
+    /// Surveys the nodes, and then does [`Self::try_to_catch_up`], with its errors. So the layout
+    /// is no older than the survey.
+    pub async fn survey_and_catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
         self.path.cluster.check_speaks_for_cluster()?;
         let survey = self.shared_survey().await;
-        let shard = local_catalog(&self.path)?;
+        self.try_to_catch_up(deadline).await?;
+        Ok(survey)
+    }
 
-        // The survey cannot tell what was acknowledged: a new leader may not have applied it yet.
-        let router = &self.path.router;
-        match timeout_at(deadline, self.path.reader.log_end(CATALOG_SHARD)).await {
-            Ok(Ok(end)) => shard.wait_applied(end.index, deadline).await?,
-            _ if router.leader_of(CATALOG_SHARD).is_overdue => {}
-            Ok(Err(failure)) => return Err(failure),
-            Err(_elapsed) => return Err(catalog_is_silent()),
-        }
+    fn check_has_catalog(&self) -> Result<(), Failure> {
+        self.path.cluster.check_speaks_for_cluster()?;
+        local_catalog(&self.path).map(drop)
+    }
 
+    /// Brings the node's view of the cluster up to its replica of the catalog.
+    async fn read_catalog(&self) -> Result<(), Failure> {
         self.watcher.refresh().await?;
         if self.path.cluster.members().is_empty() {
-            Err(catalog_is_awaited())
-        } else {
-            Ok(survey)
+            return Err(catalog_is_awaited());
         }
+        Ok(())
     }
 
     /// Returns a survey that begins after this call. All callers that wait at the same time get the
@@ -625,12 +654,6 @@ fn works(node: &NodeStatus) -> bool {
 pub(crate) fn local_catalog(path: &RequestPath) -> Result<Arc<Shard>, Failure> {
     let replica = path.replication.shard(CATALOG_SHARD);
     replica.ok_or_else(catalog_is_awaited)
-}
-
-fn catalog_is_silent() -> Failure {
-    let problem = "the catalog (the cluster's metadata) has no leader that answers; retry, and \
-                   check `cirrus status` if the error persists";
-    Failure::new(Reason::NoLeader, problem)
 }
 
 fn catalog_is_awaited() -> Failure {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::{Archive, normal_url};
-use cirrus_control_plane::Surveyor;
+use cirrus_control_plane::{Freshness, Surveyor};
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
@@ -286,7 +286,7 @@ impl Backups {
     ) -> Result<T, Failure> {
         let mut retries = RETRY.start_until(deadline);
         loop {
-            let survey = self.surveyor.catch_up(deadline).await?;
+            let survey = self.surveyor.survey_and_catch_up(deadline).await?;
 
             let mut backups = StoredBackups::clone(&self.path.cluster.backups());
             let mut events = Vec::new();
@@ -392,7 +392,7 @@ impl Backups {
         _: GetBackupStatusRequest,
         deadline: Instant,
     ) -> Result<GetBackupStatusResponse, Failure> {
-        self.surveyor.catch_up(deadline).await?;
+        let freshness = self.surveyor.try_to_catch_up(deadline).await?;
         let backups = StoredBackups::clone(&self.path.cluster.backups());
 
         let request = ArchivingRequest {
@@ -424,6 +424,7 @@ impl Backups {
             recent: backups.recent,
             origin: layout.origin().cloned(),
             restore: layout.unfinished_restore().map(StoredRestore::status),
+            may_be_outdated: freshness == Freshness::Unknown,
         })
     }
 

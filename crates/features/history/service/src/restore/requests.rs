@@ -1,7 +1,6 @@
 //! Operators' requests to begin, follow and cancel a restore. Any node serves them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_archive::normal_url;
@@ -12,7 +11,7 @@ use cirrus_proto::v1::{
     CancelRestoreRequest, CancelRestoreResponse, Origin, RestoreRequest, RestoreResponse,
     RestoreState, RestoreStatus,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason, refused};
+use cirrus_proto::{Failure, Reason, refused};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -80,13 +79,6 @@ fn with_earlier_restore(refusal: Failure, layout: &StoredLayout, url: &str) -> F
 }
 
 impl ClusterRestore {
-    /// Returns a layout with all acknowledged changes. Fails if this node is cut off from the
-    /// catalog's leader, so that its client turns to another node.
-    async fn latest_layout(&self) -> Result<Arc<StoredLayout>, Failure> {
-        self.path.reader.log_end(CATALOG_SHARD).await?;
-        self.lock.latest_layout().await
-    }
-
     /// Closes the cluster, and leaves the restore to the catalog's leader. Returns the job's id.
     /// Begins nothing if the request's id or the same request is that of the running restore.
     ///
@@ -104,7 +96,7 @@ impl ClusterRestore {
         };
         self.keys.ring().map_err(with_cause)?;
 
-        let layout = self.latest_layout().await?;
+        let layout = self.lock.latest_layout().await?;
         let job_id = match request.job_id {
             0 => new_token(),
             chosen => chosen,
@@ -184,7 +176,7 @@ impl ClusterRestore {
         progress: &watch::Sender<RestoreResponse>,
     ) -> Result<Origin, Failure> {
         // This node's layout may not have the job yet.
-        let mut layout = self.latest_layout().await?;
+        let mut layout = self.lock.latest_layout().await?;
         let mut confirmed_at = Instant::now();
         loop {
             let job = job_with_id(&layout, job_id).ok_or_else(|| unknown_job(job_id))?;
@@ -204,7 +196,7 @@ impl ClusterRestore {
             if confirmed_at.elapsed() < CONFIRMATION_INTERVAL {
                 layout = self.path.cluster.layout();
             } else {
-                layout = self.latest_layout().await?;
+                layout = self.lock.latest_layout().await?;
                 confirmed_at = Instant::now();
             }
         }
@@ -279,7 +271,7 @@ impl ClusterRestore {
     ) -> Result<CancelRestoreResponse, Failure> {
         let mut retries = CANCEL_RETRY.start_until(deadline);
         loop {
-            let layout = self.latest_layout().await?;
+            let layout = self.lock.latest_layout().await?;
             let job_id = request.job_id;
             let job = job_with_id(&layout, job_id).ok_or_else(|| unknown_job(job_id))?;
             if job.state() == RestoreState::Done {

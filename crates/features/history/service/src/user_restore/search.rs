@@ -351,17 +351,8 @@ impl UserRestore {
     async fn procedures(&self, text: &str, search: &ChangeSearch) -> Result<Procedures, Failure> {
         let pattern = ProcedurePattern::parse(text)?;
 
-        let catalog_index = self.path.reader.log_end(CATALOG_SHARD).await?.index;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        if !self
-            .path
-            .cluster
-            .await_catalog(catalog_index, deadline)
-            .await
-        {
-            let problem = "this node has not caught up with the cluster's metadata; retry shortly";
-            return Err(Failure::new(Reason::NotReady, problem));
-        }
+        self.path.catch_up_with_catalog(deadline).await?;
 
         let catalog = self.path.cluster.catalog()?;
         catalog.read(|reads| {

@@ -2,8 +2,8 @@
 //! this node's catalog lags ([`KnownSchemaVersions`](cirrus_catalog::KnownSchemaVersions)).
 
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_routing::RequestPath;
+use cirrus_proto::Failure;
+use cirrus_routing::{REQUEST_TIMEOUT, RequestPath};
 use tokio::time::Instant;
 
 /// The task that accepts such versions once the node has caught up with the catalog's leader.
@@ -23,13 +23,10 @@ impl Task for SchemaCatchUp {
             return Ok(Next::Period);
         }
 
-        let end = self.path.reader.log_end(CATALOG_SHARD).await?;
-        let deadline = Instant::now() + Self::CADENCE.period();
-        catalog.applied(end.index, deadline).await?;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let index = self.path.catch_up_with_catalog(deadline).await?;
         for (dbname, version) in unknown {
-            catalog
-                .known_versions()
-                .accept(&dbname, version, end.index + 1);
+            catalog.known_versions().accept(&dbname, version, index + 1);
         }
         Ok(Next::Period)
     }
