@@ -17,14 +17,16 @@ jobs:
         # The packages need the build machine's glibc or a newer one, so these are the oldest runners.
         runner: [ubuntu-22.04, ubuntu-22.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 180
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
         with:
           node-version: 26
       - uses: mamba-org/setup-micromamba@v2
-      - run: scripts/release/package
+      - run: |
+          binary=$(scripts/release/build)
+          CIRRUS_BINARY=$binary scripts/release/package
       - run: cp "$(scripts/release/package-python)" dist
       - run: scripts/ci/check-containers --image dist/*.oci.tar image
       - uses: actions/upload-artifact@v4
