@@ -17,6 +17,9 @@ use crate::failure::Outcome;
 
 /// Maximum length of arbitrary text in a table cell, in characters.
 const CELL_CHARACTERS: usize = 64;
+/// What `may_be_outdated` in an answer means.
+pub(crate) const OUTDATED: &str =
+    "the node has no leader for the cluster's metadata, so it may not know of recent changes";
 
 /// Returns an argument's bytes exactly as the shell passed them, even if they are not UTF-8.
 pub(crate) fn argument_bytes(argument: OsString) -> Bytes {

@@ -65,5 +65,11 @@ async fn no_command_draws_conclusions_from_a_node_that_has_lost_its_leader() -> 
     let listed = cirrus.run(&["backup", "list"]).await?;
     assert!(listed.errors.contains("has no leader"), "{listed:?}");
     assert!(!listed.errors.contains("no backup archive"), "{listed:?}");
+
+    for command in [["cluster", "settings"], ["cluster", "events"]] {
+        let shown = cirrus.run(&command).await?;
+        assert!(!shown.output.is_empty(), "{shown:?}");
+        assert!(shown.errors.contains("has no leader"), "{shown:?}");
+    }
     Ok(())
 }

@@ -75,8 +75,10 @@ impl Records {
     pub async fn learn_rights(&self, deadline: Instant) -> Result<u64, Failure> {
         self.path.cluster.check_knows_cluster()?;
         let index = self.path.catch_up_with_catalog(deadline).await?;
-        self.learn_rights_at(index, deadline).await?;
-        self.path.evaluators.rights().note_caught_up();
+
+        let rights = self.path.evaluators.rights();
+        rights.refresh(index, Duration::ZERO)?;
+        rights.note_caught_up();
         Ok(index)
     }
 

@@ -9,10 +9,10 @@ use cirrus_client::v1::{Backup, BackupTargetStatus, CreateBackupRequest, CreateB
 use cirrus_proto::json::ToJson;
 use cirrus_proto::json_object;
 
-use super::{LINE_INTERVAL, OUTDATED, progress_bar};
+use super::{LINE_INTERVAL, progress_bar};
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
-use crate::output::{self, size, time_with_ms};
+use crate::output::{self, OUTDATED, size, time_with_ms};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// After the nodes have reported problems and no progress for this long, the command stops waiting.

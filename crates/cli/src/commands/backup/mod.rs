@@ -16,13 +16,10 @@ use serde_json::json;
 
 use crate::arguments::{BackupCommand, Global};
 use crate::failure::{CommandError, Outcome};
-use crate::output;
+use crate::output::{self, OUTDATED};
 
 /// How often to print the progress if standard error is no terminal.
 pub(super) const LINE_INTERVAL: Duration = Duration::from_secs(10);
-/// What `may_be_outdated` in a status means.
-const OUTDATED: &str = "the node has no leader for the cluster's metadata, so it may \
-                                   not know the current state of backups and restores";
 
 pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
     match command {

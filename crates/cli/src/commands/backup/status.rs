@@ -12,10 +12,9 @@ use comfy_table::Table;
 use humantime::format_duration;
 use serde_json::{Value, json};
 
-use super::OUTDATED;
 use crate::arguments::Global;
 use crate::failure::Outcome;
-use crate::output::{self, on_one_line, size, time, time_with_ms};
+use crate::output::{self, OUTDATED, on_one_line, size, time, time_with_ms};
 
 pub(super) async fn run(global: &Global) -> Outcome {
     let status = global.client().await?.admin().backup_status().await?;

@@ -20,7 +20,7 @@ use self::plan::{Change, Goal};
 use super::status;
 use crate::arguments::{ChangeOptions, ClusterCommand, Format, Global};
 use crate::failure::{CommandError, Outcome};
-use crate::output;
+use crate::output::{self, OUTDATED};
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     match command {
@@ -150,7 +150,12 @@ async fn locate(global: &Global, key: &[u8]) -> Outcome {
 
 /// Prints the latest `limit` events, and says how many earlier ones the cluster has.
 async fn events(global: &Global, limit: usize) -> Outcome {
-    let events = global.client().await?.admin().list_events().await?.events;
+    let answer = global.client().await?.admin().list_events().await?;
+    if answer.may_be_outdated {
+        output::explain(format!("warning: {OUTDATED}"));
+    }
+
+    let events = answer.events;
     let omitted = events.len().saturating_sub(limit);
     let latest = &events[omitted..];
 

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use crate::arguments::{Format, Global, SettingsCommand};
 use crate::failure::Outcome;
-use crate::output;
+use crate::output::{self, OUTDATED};
 
 pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Outcome {
     let client = global.client().await?;
@@ -34,8 +34,16 @@ pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Ou
 
 /// Returns the latest version of the cluster's settings.
 pub(in crate::commands) async fn current(client: &Client) -> Result<ClusterSettings, ClientError> {
-    let mut versions = client.admin().get_settings().await?.versions;
-    Ok(versions.pop().unwrap_or_default())
+    Ok(versions(client).await?.pop().unwrap_or_default())
+}
+
+/// Returns the kept versions, from the oldest on. Warns if later ones may exist.
+async fn versions(client: &Client) -> Result<Vec<ClusterSettings>, ClientError> {
+    let answer = client.admin().get_settings().await?;
+    if answer.may_be_outdated {
+        output::explain(format!("warning: {OUTDATED}"));
+    }
+    Ok(answer.versions)
 }
 
 async fn print_one(client: &Client, name: &str, format: Format) -> Outcome {
@@ -92,7 +100,7 @@ fn print(settings: &ClusterSettings, format: Format) -> Outcome {
 }
 
 async fn print_history(client: &Client, format: Format) -> Outcome {
-    let versions = client.admin().get_settings().await?.versions;
+    let versions = versions(client).await?;
 
     let rows = versions.iter().map(history_row);
     let text = output::rows_text(["VERSION", "CHANGED", "VALUES"], rows);

@@ -33,7 +33,7 @@ use self::layout_editor::LayoutEditor;
 pub(crate) use self::nodes::check_address;
 use crate::membership::registrar::Registrar;
 use crate::planning::default_leader;
-use crate::status::survey::{Surveyor, local_catalog};
+use crate::status::survey::{Freshness, Surveyor, local_catalog};
 
 /// Serves operators' requests about nodes, moves, splits, settings and upgrades.
 pub struct Placement {
@@ -68,10 +68,11 @@ impl Placement {
         _: ListEventsRequest,
         deadline: Instant,
     ) -> Result<ListEventsResponse, Failure> {
-        self.surveyor.try_to_catch_up(deadline).await?;
+        let freshness = self.surveyor.try_to_catch_up(deadline).await?;
         let shard = local_catalog(&self.path)?;
         Ok(ListEventsResponse {
             events: catalog::events(&shard.view())?,
+            may_be_outdated: freshness == Freshness::Unknown,
         })
     }
 

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::Placement;
 use super::layout_editor::EditMode;
 use crate::planning::Draft;
+use crate::status::survey::Freshness;
 
 pub(super) const VERSIONS_KEPT: usize = 20;
 
@@ -26,9 +27,10 @@ impl Placement {
         _: GetSettingsRequest,
         deadline: Instant,
     ) -> Result<GetSettingsResponse, Failure> {
-        self.surveyor.try_to_catch_up(deadline).await?;
+        let freshness = self.surveyor.try_to_catch_up(deadline).await?;
         Ok(GetSettingsResponse {
             versions: versions(&self.path.cluster.layout()),
+            may_be_outdated: freshness == Freshness::Unknown,
         })
     }
 

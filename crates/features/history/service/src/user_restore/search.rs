@@ -351,8 +351,14 @@ impl UserRestore {
     async fn procedures(&self, text: &str, search: &ChangeSearch) -> Result<Procedures, Failure> {
         let pattern = ProcedurePattern::parse(text)?;
 
+        // This deadline is not the client's, which should try again.
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        self.path.catch_up_with_catalog(deadline).await?;
+        if let Err(mut failure) = self.path.catch_up_with_catalog(deadline).await {
+            if failure.reason == Reason::DeadlineExceeded {
+                failure.reason = Reason::NotReady;
+            }
+            return Err(failure);
+        }
 
         let catalog = self.path.cluster.catalog()?;
         catalog.read(|reads| {
