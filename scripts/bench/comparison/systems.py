@@ -147,15 +147,19 @@ class CirrusCluster:
     """Nodes from `cirrus dev`."""
 
     # Node i has these ports, each plus i.
+    MEMCACHED_PORTS = 40
     REDIS_PORTS = 60
     HTTP_PORTS = 80
 
-    def __init__(self, servers, binary, nodes, shards, environment=None):
+    def __init__(self, servers, binary, nodes, shards, environment=None, is_secure=False):
         self.base_port = free_ports(self.HTTP_PORTS + nodes + 1)
         self.endpoints = ",".join(f"{HOST}:{self.base_port + node}" for node in range(1, nodes + 1))
         self.command = [binary, "--endpoints", self.endpoints]
-        shape = ["--nodes", nodes, "--shards", shards]
-        servers.launch(binary, "dev", "--unlisted", *shape, "--base-port", self.base_port, "--data-dir", "data", env=environment)
+        options = ["--nodes", nodes, "--shards", shards]
+        if is_secure:
+            options += ["--secure", "--encrypt"]
+            self.command += ["--credentials", servers.directory / "data/certs/admin"]
+        servers.launch(binary, "dev", "--unlisted", *options, "--base-port", self.base_port, "--data-dir", "data", env=environment)
 
         # The catalog has a leader, too.
         leaders_each_max = math.ceil((shards + 1) / nodes)
