@@ -85,6 +85,12 @@ def check_calls(db):
     raises(cirrus.CirrusError, "LIBRARY_INVALID", db.upload, "check", "function (")
 
 
+def refilled(*contents):
+    reused = []
+    for reused[:] in contents:
+        yield reused
+
+
 def check_call_many_returns_each_outcome_in_order(db):
     calls = [("check.echo", f"key-{number}", number) for number in range(2000)]
     calls[7] = ("check.sell", "shoes")
@@ -93,6 +99,8 @@ def check_call_many_returns_each_outcome_in_order(db):
     assert type(outcomes[7]) is cirrus.ProcedureFailed and outcomes[7].procedure_reason == "SOLD_OUT"
     assert outcomes[8] == ["{t}1", "{t}2", 5] and outcomes[:7] + outcomes[9:] == [*range(7), *range(9, 2000)]
     assert db.call_many([]) == [] and db.without_pipelining().call_many([("check.echo", "k", "a")], as_bytes=True) == [b"a"]
+
+    assert db.call_many(("check.echo", "k", argument) for argument in refilled([1], [2])) == [[1], [2]]
 
     raises(TypeError, "must be a tuple", db.call_many, ["check.echo", "k"])
     raises(TypeError, "must be a tuple", db.call_many, [("check.echo",)])
@@ -115,6 +123,9 @@ def check_insert_many_says_how_far_it_got(db):
     raises(TypeError, "a row must be a list or a tuple", insert, ["ab"])
     raises(TypeError, "list of names", bulk.insert_many, "t", "id", [])
     assert list(count()) == [(10345,)], "wrong arguments have inserted something"
+
+    assert insert(refilled([-1, "a"], [-2, "b"])) == 2
+    assert list(bulk.query('SELECT * FROM "a ""b""" WHERE id < 0 ORDER BY id')) == [(-2, "b"), (-1, "a")]
 
 
 def check_databases(db):

@@ -303,16 +303,18 @@ impl Connection {
     /// Returns each call's result, or its exception.
     fn call_many(
         &self,
-        calls: Vec<Bound<'_, PyAny>>,
+        calls: &Bound<'_, PyAny>,
         as_bytes: bool,
         consistency_name: Option<&str>,
     ) -> PyResult<Request> {
         let consistency = consistency(consistency_name)?;
-        let mut requests = Vec::with_capacity(calls.len());
-        for call in &calls {
+
+        // Each is converted at once, since a generator may fill the same list again for the next.
+        let mut requests = Vec::new();
+        for call in calls.try_iter()? {
             requests.push(CallRequest {
                 consistency,
-                ..listed_call_request(call)?
+                ..listed_call_request(&call?)?
             });
         }
 
@@ -407,11 +409,15 @@ impl Connection {
         dbfile: u32,
         table: String,
         columns: Vec<String>,
-        rows: Vec<Row>,
+        rows: &Bound<'_, PyAny>,
     ) -> PyResult<Request> {
         let client = self.client()?;
         let database = database(user, dbname, dbfile);
-        let rows = rows.into_iter().map(|row| row.0).collect();
+
+        // Each is converted at once, since a generator may fill the same list again for the next.
+        let converted = rows.try_iter()?.map(|row| Ok(row?.extract::<Row>()?.0));
+        let rows = converted.collect::<PyResult<_>>()?;
+
         let work = async move {
             let inserting = client.raw().insert_many(&database, &table, &columns, rows);
             Ok(inserting.await)

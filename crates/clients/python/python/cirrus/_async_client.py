@@ -229,7 +229,7 @@ class AsyncClient:
 
     async def call_many(self, calls: Iterable[Call], *, as_bytes: bool = False, consistency: str | None = None) -> list[Any]:
         """Like `Client.call_many`."""
-        return await _answer(self._connection.call_many(list(calls), as_bytes, consistency))
+        return await _answer(self._connection.call_many(calls, as_bytes, consistency))
 
     def live_call(self, procedure: str, *arguments: Any, keys: Sequence[Text] | None = None, as_bytes: bool = False) -> AsyncLive[Any]:
         """Like `Client.live_call`, but for `async for`."""
@@ -273,7 +273,7 @@ class AsyncDatabase:
 
     async def insert_many(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> int:
         """Like `Database.insert_many`."""
-        return await _answer(self._connection.insert_many(*self._name, table, _arguments.column_list(columns), list(rows)))
+        return await _answer(self._connection.insert_many(*self._name, table, _arguments.column_list(columns), rows))
 
     @asynccontextmanager
     async def begin(self) -> AsyncIterator[AsyncConnection]:

@@ -273,7 +273,7 @@ class Client:
         Returns each call's result, in the order of `calls`. A call that fails has its `CirrusError` there instead, and does not stop the
         others. Each call is atomic by itself, has its own timeout, and may take effect before or after any other.
         """
-        return self._connection.call_many(list(calls), as_bytes, consistency).wait()
+        return self._connection.call_many(calls, as_bytes, consistency).wait()
 
     def live_call(self, procedure: str, *arguments: Any, keys: Sequence[Text] | None = None, as_bytes: bool = False) -> Live[Any]:
         """Like `call`, for a read-only procedure. It runs again whenever something that it has read changes."""
@@ -316,10 +316,11 @@ class Database:
     def insert_many(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> int:
         """Inserts rows, and returns their number: `insert_many("orders", ["item", "price"], [("shoes", 80), ("hat", 25.5)])`.
 
-        The rows are inserted in order, in steps of up to 5,000 rows and 1 MiB. Each step is a transaction with its own timeout, but the
-        whole insert is not atomic. If a step fails, the `CirrusError` has the rows of the earlier steps in `metadata["inserted_rows"]`.
+        The rows are inserted in order, in steps of up to 5,000 rows, 12,000 values and 1 MiB. Each step is a transaction with its own
+        timeout, but the whole insert is not atomic. If a step fails, the `CirrusError` has the rows of the earlier steps in
+        `metadata["inserted_rows"]`.
         """
-        return self._connection.insert_many(*self._name, table, _arguments.column_list(columns), list(rows)).wait()
+        return self._connection.insert_many(*self._name, table, _arguments.column_list(columns), rows).wait()
 
     @contextmanager
     def begin(self) -> Iterator[Connection]:

@@ -102,8 +102,8 @@ impl Database {
     /// Inserts rows into a table, and returns their number. Each row has one value for each of
     /// `columns`. The names are quoted, so they may contain any character.
     ///
-    /// The rows are inserted in order, in steps of up to 5,000 rows and 1 MiB. Each step is a
-    /// transaction with its own timeout. The whole insert is not atomic.
+    /// The rows are inserted in order, in steps of up to 5,000 rows, 12,000 values and 1 MiB. Each
+    /// step is a transaction with its own timeout. The whole insert is not atomic.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {

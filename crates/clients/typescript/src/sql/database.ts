@@ -49,9 +49,10 @@ export class Database {
    * Inserts rows into a table, and returns their number. Each row has one value for each of `columns`. The names are quoted, so they may
    * contain any character.
    *
-   * The rows are inserted in order, in steps of up to 5,000 rows and 1 MiB. Each step is a transaction with its own timeout, but the whole
-   * insert is not atomic. The first step that fails ends the insert, and its `CirrusError` has the number of rows in the earlier steps as
-   * `metadata.inserted_rows`. A row of the wrong length or with an unsupported value throws a `TypeError` or a `RangeError` before any step.
+   * The rows are inserted in order, in steps of up to 5,000 rows, 12,000 values and 1 MiB. Each step is a transaction with its own timeout,
+   * but the whole insert is not atomic. The first step that fails ends the insert, and its `CirrusError` has the number of rows in the
+   * earlier steps as `metadata.inserted_rows`. A row of the wrong length or with an unsupported value throws a `TypeError` or a
+   * `RangeError` before any step.
    *
    * @example
    * await notes.insertMany("notes", ["text", "stars"], [["Buy paper", 3], ["Write to Charles", 5]]);

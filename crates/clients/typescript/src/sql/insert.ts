@@ -50,8 +50,8 @@ function inSteps(rows: Iterable<RowValues>, columnCount: number): RowValues[][] 
     }
     index += 1;
 
-    // A generator may fill the same array again for its next row.
-    const values: RowValues = [...row];
+    // A generator may fill the same array or buffer again for its next row.
+    const values: RowValues = Array.from(row as RowValues, (value) => (value instanceof Uint8Array ? new Uint8Array(value) : value));
     const rowBytes = values.reduce((bytes: number, value) => bytes + encodedBytesMax(value), 0);
     const step = steps.at(-1);
     if (step !== undefined && step.length < stepRowsMax && stepBytes + rowBytes <= STEP_BYTES_MAX) {

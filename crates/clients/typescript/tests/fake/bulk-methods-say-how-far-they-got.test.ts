@@ -60,6 +60,23 @@ test("insertMany's steps stay within the limits on rows, bytes and values, but t
   assert.deepEqual(await parameterCounts(1, [], 0), []);
 });
 
+test("insertMany keeps each row of a generator that reuses its array and its buffer", async () => {
+  function* rows() {
+    const row: [Uint8Array] = [Buffer.alloc(1)];
+    for (const byte of [1, 2]) {
+      row[0].fill(byte);
+      yield row;
+    }
+  }
+  const network = new FakeNetwork();
+  const inserted = network.db.database("ada", "notes").insertMany("notes", ["data"], rows());
+  const step = await network.next(execute);
+  const blobs = step.message.statements.flatMap(({ parameters }) => parameters.map(({ kind }) => kind.value));
+  assert.deepEqual(blobs, [Uint8Array.of(1), Uint8Array.of(2)]);
+  step.answer({});
+  await inserted;
+});
+
 test("insertMany stops at the first step that fails, and says how many rows are inserted", async () => {
   const network = new FakeNetwork();
   const rows = Array.from({ length: 12_500 }, (_, index) => [index]);
