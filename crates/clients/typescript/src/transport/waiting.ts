@@ -4,7 +4,7 @@ const TIMER_MAX_MS = 2 ** 31 - 1;
 export type Timer = ReturnType<typeof setTimeout>;
 
 export function startTimer(delayMs: number, fire: () => void): Timer {
-  return setTimeout(fire, Math.min(delayMs, TIMER_MAX_MS));
+  return setTimeout(fire, Math.max(0, Math.min(delayMs, TIMER_MAX_MS)));
 }
 
 /** Calls `react` once the signal is aborted, which may be now. Returns a function that takes this back. */

@@ -242,6 +242,33 @@ test("slow requests that keep 32 pipelines open hold up no later request", async
   await Promise.all(sums);
 });
 
+test("a burst for which a node refuses pipelines takes 512 connections at most", async (context) => {
+  const network = await networkOnSockets(context);
+  const sums = startIncrements(network, 768);
+  for (let count = 0; count < 3; count++) (await network.next(pipeline)).refuse({ code: UNIMPLEMENTED, reason: "UNSUPPORTED" });
+  const plain = [];
+  while (plain.length < 512) plain.push(await network.next(increment));
+  await assert.rejects(network.db.increment("key", 1, { timeoutMs: 50 }), { code: "DEADLINE_EXCEEDED", outcomeUnknown: false });
+  assert.equal(network.sent.length, 3 + 512);
+
+  for (const sent of plain) sent.answer({ value: sent.message.delta });
+  await answerPlainCalls(network, 256);
+  assert.deepEqual((await Promise.all(sums)).map(Number), [...sums.keys()]);
+});
+
+test("fewer than 2,048 slow requests hold up no burst", async (context) => {
+  const network = await networkOnSockets(context);
+  const controller = new AbortController();
+  const slow = Promise.allSettled(startIncrements(network, 2047, { signal: controller.signal }));
+  for (let count = 0; count < 8; count++) await network.next(pipeline);
+
+  const quick = startIncrements(network, 300);
+  for (let count = 0; count < 2; count++) answer(await network.next(pipeline)).end();
+  await Promise.all(quick);
+  controller.abort();
+  await slow;
+});
+
 test("of a burst, 2,048 requests are under way, and the others wait in the client until their timeout", async (context) => {
   const network = await networkOnSockets(context);
   const controller = new AbortController();

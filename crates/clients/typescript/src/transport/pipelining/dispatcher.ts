@@ -14,8 +14,10 @@ const BATCH_BYTES_MAX = 256 * 1024;
 const BATCH_REQUESTS_MAX = 256;
 /** A small part of what a node allows. Beyond it, requests travel alone, since a single slow request keeps a pipeline open. */
 const PIPELINES_MAX = 32;
-/** Further requests wait in the queue, so that a burst needs neither a connection nor a place on the node for each request. */
-const REQUESTS_UNDER_WAY_MAX = 2048;
+/** Each takes a connection, of which a node allows 1,024 by default. */
+const PLAIN_CALLS_MAX = 512;
+/** Once this many are under way, further requests wait in the queue, so that a burst does not need a place on the node for each. */
+const REQUESTS_UNDER_WAY_TARGET = 2048;
 
 /** How long a node gets no pipeline after it has refused one for lack of room, or for another cause, such as its version. */
 const PAUSE_IF_BUSY_MS = 1000;
@@ -28,8 +30,10 @@ export function createPipelining(nodes: Nodes): Pipelining | undefined {
 export class Dispatcher implements Pipelining {
   readonly #nodes: Nodes;
   /** In the order of arrival. */
-  readonly #queue = new Set<SharedAttempt>();
+  #queue = new Set<SharedAttempt>();
   readonly #underWay = new Set<SharedAttempt>();
+  /** Those of them that travel alone. */
+  readonly #plainCalls = new Set<SharedAttempt>();
   readonly #pausedUntilMs = new Map<string, number>();
   #openPipelines = 0;
   #isScheduled = false;
@@ -56,6 +60,7 @@ export class Dispatcher implements Pipelining {
   /** Takes a request that has ended, in whichever stage. */
   forget(request: SharedAttempt): void {
     if (!this.#underWay.delete(request)) this.#queue.delete(request);
+    this.#plainCalls.delete(request);
     if (this.#queue.size > 0) this.#schedule();
   }
 
@@ -69,42 +74,76 @@ export class Dispatcher implements Pipelining {
 
   #dispatch(): void {
     this.#isScheduled = false;
-    for (const batch of inBatches(this.#takeFromQueue())) {
-      if (batch.length > 1 && this.#mayOpenPipeline(batch[0].endpoint)) void this.#run(new Pipeline(this.#nodes, batch));
-      else for (const request of batch) request.sendAlone();
+    const endpoint = this.#nodes.current;
+    for (const batch of inBatches(this.#nextInQueue(endpoint))) {
+      const needsPipeline = batch.length > 1 || this.#roomForPlainCalls === 0;
+      if (needsPipeline && this.#mayOpenPipeline(endpoint)) void this.#run(batch);
+      else this.#sendAlone(batch.slice(0, this.#roomForPlainCalls));
     }
   }
 
-  #takeFromQueue(): SharedAttempt[] {
-    // A backlog waits until a full batch has room. Many small ones would use up the pipelines.
-    const room = REQUESTS_UNDER_WAY_MAX - this.#underWay.size;
-    if (room < Math.min(this.#queue.size, BATCH_REQUESTS_MAX)) return [];
+  get #roomForPlainCalls(): number {
+    return PLAIN_CALLS_MAX - this.#plainCalls.size;
+  }
 
-    const taken: SharedAttempt[] = [];
+  /** Returns the oldest requests that may leave now, and directs them to a node. They stay in the queue. */
+  #nextInQueue(endpoint: string): SharedAttempt[] {
+    // A backlog leaves in full batches, since many small ones would use up the pipelines.
+    const batchCount = Math.ceil((REQUESTS_UNDER_WAY_TARGET - this.#underWay.size) / BATCH_REQUESTS_MAX);
+    let room = batchCount * BATCH_REQUESTS_MAX;
+    if (!this.#mayOpenPipeline(endpoint)) room = Math.min(room, this.#roomForPlainCalls);
+
+    const next: SharedAttempt[] = [];
     for (const request of this.#queue) {
-      if (taken.length === room) break;
-      this.#queue.delete(request);
+      if (next.length >= room) break;
       if (request.isSettled) continue;
-
-      request.endpoint = this.#nodes.current;
-      this.#underWay.add(request);
-      taken.push(request);
+      request.endpoint = endpoint;
+      next.push(request);
     }
-    return taken;
+    return next;
+  }
+
+  #takeFromQueue(requests: SharedAttempt[]): void {
+    for (const request of requests) {
+      this.#queue.delete(request);
+      this.#underWay.add(request);
+    }
+  }
+
+  #sendAlone(requests: SharedAttempt[]): void {
+    this.#takeFromQueue(requests);
+    for (const request of requests) {
+      this.#plainCalls.add(request);
+      request.sendAlone();
+    }
   }
 
   #mayOpenPipeline(endpoint: string): boolean {
     return this.#openPipelines < PIPELINES_MAX && (this.#pausedUntilMs.get(endpoint) ?? 0) <= performance.now();
   }
 
-  async #run(pipeline: Pipeline): Promise<void> {
+  async #run(batch: Batch): Promise<void> {
+    this.#takeFromQueue(batch);
+    const pipeline = new Pipeline(this.#nodes, batch);
     this.#openPipelines += 1;
     const refusal = await pipeline.run();
     this.#openPipelines -= 1;
-    if (refusal === undefined) return;
 
-    const pauseMs = refusal.code === "RESOURCE_EXHAUSTED" ? PAUSE_IF_BUSY_MS : PAUSE_IF_UNSUPPORTED_MS;
-    this.#pausedUntilMs.set(pipeline.endpoint, performance.now() + pauseMs);
+    if (refusal !== undefined) {
+      const pauseMs = refusal.code === "RESOURCE_EXHAUSTED" ? PAUSE_IF_BUSY_MS : PAUSE_IF_UNSUPPORTED_MS;
+      this.#pausedUntilMs.set(pipeline.endpoint, performance.now() + pauseMs);
+      this.#putBack(batch.filter((request) => !request.isSettled));
+    }
+    if (this.#queue.size > 0) this.#schedule();
+  }
+
+  /** Returns requests that no node has run to the front of the queue. */
+  #putBack(requests: SharedAttempt[]): void {
+    for (const request of requests) {
+      request.pipeline = undefined;
+      this.#underWay.delete(request);
+    }
+    this.#queue = new Set([...requests, ...this.#queue]);
   }
 }
 

@@ -30,7 +30,7 @@ export class Pipeline {
   }
 
   /**
-   * Sends the batch, and returns when the response has ended. If the node refuses the pipeline as such, the requests are sent alone, and
+   * Sends the batch, and returns when the response has ended. If the node refuses the pipeline as such, the requests get no outcome, and
    * this returns the refusal. Never throws, since each error goes to the requests.
    */
   async run(): Promise<CirrusError | undefined> {
@@ -38,10 +38,7 @@ export class Pipeline {
       await this.#exchange();
       if (this.#awaitedCount > 0) this.#failAwaited(this.#lost("ended"));
     } catch (failed) {
-      if (failed instanceof FailedAttempt && this.#isRefusal(failed)) {
-        for (const request of this.#awaited()) request.sendAlone();
-        return failed.error;
-      }
+      if (failed instanceof FailedAttempt && this.#isRefusal(failed)) return failed.error;
       this.#failAwaited(this.#failureOfUnanswered(failed));
     } finally {
       this.#attempt.close();
