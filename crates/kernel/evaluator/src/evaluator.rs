@@ -137,7 +137,7 @@ impl ShardEvaluator {
 
             // The shard's upkeep.
             Kind::RequireCatalog(request) => self.require_catalog(request, transaction)?,
-            Kind::SweepPages(_) => self.sweep_pages(transaction)?,
+            Kind::SweepPages(request) => self.sweep_pages(*request, transaction)?,
             Kind::Load(request) => restores::load(request, transaction)?,
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
             Kind::DeleteUser(request) => {
@@ -340,11 +340,15 @@ impl ShardEvaluator {
     }
 
     /// Merges or deletes some pages, and subtracts deleted ones from what their users have stored.
-    /// `LeftoverSweep` only sends this command if its `removes_pages` finds any.
-    fn sweep_pages(&mut self, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+    /// `LeftoverSweep` only sends this command if a dry run finds any.
+    fn sweep_pages(
+        &mut self,
+        request: pb::SweepPages,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
         let before = transaction.savepoint();
         let of_databases = match databases_of(&mut self.features) {
-            Some(databases) => databases.sweep(transaction)?,
+            Some(databases) => databases.sweep(request, transaction)?,
             None => pb::SweepOutcome::default(),
         };
         let of_collections = collections::sweep(transaction)?;

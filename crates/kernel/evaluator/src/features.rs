@@ -11,7 +11,7 @@ use cirrus_kv::{Savepoint, Transaction, View};
 use cirrus_lua::{SqlOutcome, SqlRequest};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    Command, Lock, Query, Reply, RestoreUser, SweepOutcome, query, query_result, reply,
+    Command, Lock, Query, Reply, RestoreUser, SweepOutcome, SweepPages, query, query_result, reply,
 };
 use cirrus_proto::v1::{CallRequest, DatabaseEffect};
 use cirrus_quarantine::Leak;
@@ -206,8 +206,12 @@ pub trait DatabaseEngine: Leak + Send {
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure>;
 
-    /// Deletes some pages that no database uses.
-    fn sweep(&self, transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure>;
+    /// Deletes some pages that no database uses, or merges a part of a delta.
+    fn sweep(
+        &self,
+        request: SweepPages,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<SweepOutcome, Failure>;
 }
 
 /// `None` if no feature has databases.

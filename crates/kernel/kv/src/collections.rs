@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Effect, StoredCollection, SweepOutcome, Table};
+use cirrus_proto::internal::v1::{Effect, StoredCollection, SweepOutcome, SweepPages, Table};
 
 use crate::page_sets::{self, Stageable};
 use crate::state::view::stop_if;
@@ -175,5 +175,5 @@ pub(crate) fn adopt_staged(
 
 /// Deletes some pages that no key uses.
 pub fn sweep(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-    page_sets::sweep::<PageSet<'_>>(transaction)
+    page_sets::sweep::<PageSet<'_>>(SweepPages::default(), transaction)
 }

@@ -34,7 +34,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Effect, StoredPageSet, SweepOutcome, Table};
+use cirrus_proto::internal::v1::{Effect, StoredPageSet, SweepOutcome, SweepPages, Table};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
@@ -77,8 +77,12 @@ pub trait Stageable: Sized {
         Ok(Vec::new())
     }
 
-    /// Moves some pages that the owner still uses out of this retired set, and returns their
-    /// number. Returns 0 once none are left to move.
+    /// Whether the owner still uses pages that must move out of this retired set.
+    fn needs_merge(&self, _transaction: &Transaction<'_>) -> Result<bool, Failure> {
+        Ok(false)
+    }
+
+    /// Moves some of those pages, and returns their number.
     fn merge(&self, _transaction: &mut Transaction<'_>) -> Result<u32, Failure> {
         Ok(0)
     }
@@ -162,16 +166,21 @@ pub fn discard<S: Stageable>(set: &S, transaction: &mut Transaction<'_>) -> Resu
     Ok(())
 }
 
-/// Merges or deletes some pages of one kind's retired and abandoned sets. Each record that it has
-/// dealt with counts as a removed key.
-pub fn sweep<S: Stageable>(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
+/// Merges or deletes some pages of one kind's retired and abandoned sets. Each moved page, and each
+/// record that it has dealt with, counts as a removed key.
+pub fn sweep<S: Stageable>(
+    request: SweepPages,
+    transaction: &mut Transaction<'_>,
+) -> Result<SweepOutcome, Failure> {
     let mut removed = 0;
     for set in due_sets::<S>(transaction)? {
-        // One part of a merge is all that fits into a sweep.
-        let merged_pages = set.merge(transaction)?;
-        if merged_pages > 0 {
+        if set.needs_merge(transaction)? {
+            if !request.merges {
+                continue;
+            }
+            // One part of a merge is all that fits into a sweep.
             return Ok(SweepOutcome {
-                removed: removed as u32 + merged_pages,
+                removed: removed as u32 + set.merge(transaction)?,
                 more: true,
             });
         }

@@ -10,6 +10,7 @@ use cirrus_kv::Transaction;
 pub(super) use cirrus_lua_extensions::EXTENSIONS as LUA_EXTENSIONS;
 use cirrus_lua_lint::{lint, lint_test};
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::SweepPages;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::LintWarning;
 use cirrus_quarantine::Quarantine;
@@ -61,8 +62,11 @@ pub(super) fn schema_engine(
 }
 
 /// The [`PageSweep`](cirrus_control_plane::PageSweep) for databases and Redis's collections.
-pub(super) fn sweep_pages(transaction: &mut Transaction<'_>) -> Result<bool, Failure> {
-    let of_databases = cirrus_sql::sweep_page_sets(transaction)?;
+pub(super) fn sweep_pages(
+    request: SweepPages,
+    transaction: &mut Transaction<'_>,
+) -> Result<bool, Failure> {
+    let of_databases = cirrus_sql::sweep_page_sets(request, transaction)?;
     let of_collections = cirrus_kv::collections::sweep(transaction)?;
     Ok(of_databases.removed + of_collections.removed != 0)
 }

@@ -23,8 +23,8 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::redis_commit::Step;
 use cirrus_proto::internal::v1::{
-    ChangePart, ChangeSets, Command, Done, RedisCommit, RedisExecute, RedisFinish, RedisKeyLock,
-    reply,
+    ChangePart, ChangeSets, Command, RedisCommit, RedisExecute, RedisFinish, RedisKeyLock,
+    SweepPages, reply,
 };
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
@@ -523,7 +523,7 @@ impl Unit {
         // The periodic sweep does whatever is left, also after a failure.
         let deadline = Instant::now() + SWEEP_TIMEOUT;
         while has_quota && Instant::now() < deadline {
-            let sweep = Command::own(Kind::SweepPages(Done {}));
+            let sweep = Command::own(Kind::SweepPages(SweepPages { merges: false }));
             let swept = self.shard.execute(sweep, deadline).await;
             match swept.map(|executed| executed.reply.kind) {
                 Ok(Some(reply::Kind::Sweep(outcome))) if outcome.more => {}

@@ -8,7 +8,7 @@ use cirrus_kv::Transaction;
 use cirrus_platform::tasks::{Cadence, Next, Task, log_failure, throttle};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Done, DropLeftovers};
+use cirrus_proto::internal::v1::{Command, DropLeftovers, SweepPages};
 use cirrus_replication::Shard;
 use cirrus_routing::RequestPath;
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Evaluates a sweep of pages, and returns whether it has removed anything. It must cover the same
 /// pages as the evaluator's `sweep_pages`.
-pub type PageSweep = fn(&mut Transaction<'_>) -> Result<bool, Failure>;
+pub type PageSweep = fn(SweepPages, &mut Transaction<'_>) -> Result<bool, Failure>;
 
 /// The task that sweeps the shards that this node leads, one at a time.
 pub struct LeftoverSweep {
@@ -46,17 +46,31 @@ impl LeftoverSweep {
         // that refer to them, so they would look unused.
         while self.path.cluster.check_not_restoring(None).is_ok() {
             let began = Instant::now();
-            // The dry run keeps sweeps out of an idle shard's log.
-            let trial = shard.dry_run(self.path.cluster.limits(), self.sweep_pages);
-            if !trial.await? {
+            let Some(request) = self.next_sweep(shard).await? else {
                 return Ok(());
-            }
+            };
 
-            let command = Command::own(Kind::SweepPages(Done {}));
+            let command = Command::own(Kind::SweepPages(request));
             shard.execute(command, began + COMMAND_TIMEOUT).await?;
             throttle(began, PAUSE_MAX).await;
         }
         Ok(())
+    }
+
+    /// Returns a sweep that has work to do, according to a dry run. So an idle shard logs none.
+    /// Deletions come first, since a full disk or a damaged delta stops the merges.
+    async fn next_sweep(&self, shard: &Arc<Shard>) -> Result<Option<SweepPages>, Failure> {
+        let sweep_pages = self.sweep_pages;
+        for merges in [false, true] {
+            let request = SweepPages { merges };
+            let trial = shard.dry_run(self.path.cluster.limits(), move |transaction| {
+                sweep_pages(request, transaction)
+            });
+            if trial.await? {
+                return Ok(Some(request));
+            }
+        }
+        Ok(None)
     }
 }
 

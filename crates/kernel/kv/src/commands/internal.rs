@@ -7,7 +7,7 @@ use cirrus_proto::internal::v1::{
     BackfillTagIndex, ChangeBackups, ChangeLayout, ChangeUserRestore, CordonUsers, CreateCluster,
     DropLeftovers, Load, NoteArchive, RegisterNode, RemoveErased, ReplaceRecord, RequireCatalog,
     RestoreUser, RunSchedule, SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade,
-    SweepExpired,
+    SweepExpired, SweepPages,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
@@ -61,8 +61,6 @@ impl<C: Internal> Description for C {
     }
 }
 
-/// This command has no fields, and therefore no message of its own.
-pub(super) struct SweepPages;
 /// Stands for a command whose kind is not set, or unknown to this version.
 pub(super) struct Missing;
 
@@ -175,7 +173,12 @@ impl Internal for SweepExpired {
 
 impl Internal for SweepPages {
     fn properties(&self) -> Properties {
-        Properties::in_data_shards(Cause::Expiry, Cost::Long, Space::NotNeeded).leaders_own()
+        let space = if self.merges {
+            Space::Needed
+        } else {
+            Space::NotNeeded
+        };
+        Properties::in_data_shards(Cause::Expiry, Cost::Long, space).leaders_own()
     }
 }
 

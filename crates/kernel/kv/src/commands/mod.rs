@@ -49,9 +49,8 @@ pub fn describe(command: &Command) -> &dyn Description {
                     let message: &$message = possibly_boxed;
                     message
                 })*
-                // These have no message of their own.
+                // This one has no message of its own.
                 Some(Kind::AdvanceTimers(_)) => &timers::AdvanceTimers,
-                Some(Kind::SweepPages(_)) => &internal::SweepPages,
                 None => &internal::Missing,
             }
         };

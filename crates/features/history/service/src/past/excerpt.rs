@@ -12,6 +12,7 @@ use std::collections::{HashMap, HashSet};
 use bytes::Bytes;
 use cirrus_archive::Archive;
 use cirrus_encryption::Keys;
+use cirrus_kv::tables::database_keys::database_of_entry;
 use cirrus_kv::tables::owner_of;
 use cirrus_kv::tables::timer_keys::{RECORDS, is_timer_entry};
 use cirrus_kv::{MemoryView, Value, effect, restoring};
@@ -271,10 +272,10 @@ impl Excerpt {
     /// Ends the data of the owners whom a command changes after their moments. It need not change a
     /// selected key, so that all reads of one owner at one moment see the same state.
     fn end_prefixes(&mut self, command: &LoggedCommand<'_>) {
-        if !is_visible(command.record) {
-            return;
-        }
-        for name in command.effects.iter().filter_map(user_of) {
+        // A sweep that merges a delta rewrites the database's entry, on which later writes build.
+        let is_visible = is_visible(command.record);
+        let counts = |effect: &&Effect| is_visible || rewrites_database_entry(effect);
+        for name in command.effects.iter().filter(counts).filter_map(user_of) {
             if let Some(owner) = self.owners.get_mut(&name[..])
                 && !owner.moment.includes(command)
             {
@@ -293,9 +294,17 @@ impl Excerpt {
     }
 }
 
+fn rewrites_database_entry(effect: &Effect) -> bool {
+    effect.table() == Table::Objects
+        && effect::value_after(effect).is_some()
+        && database_of_entry(&effect.key).is_some()
+}
+
 #[cfg(test)]
 mod tests {
     use cirrus_kv::View as _;
+    use cirrus_kv::tables::DatabaseId;
+    use cirrus_kv::tables::database_keys::entry_key;
     use cirrus_proto::internal::v1::CommandRecord;
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
@@ -304,6 +313,39 @@ mod tests {
     use crate::transactions::examples::{BOB, Logs, cursor};
 
     const CHANGE_COUNT: u64 = 12;
+
+    #[test]
+    fn no_write_counts_that_builds_on_a_merge_after_the_moment() {
+        let database = DatabaseId::new(0, BOB.into(), "notes");
+        let entry = |contents: &'static str| {
+            effect::put(Table::Objects, entry_key(&database).into(), contents.into())
+        };
+        let unlock = CommandRecord {
+            committed_at_ms: 5,
+            ..CommandRecord::default()
+        };
+        let mut logs = Logs::default();
+        logs.push(2, 20, CommandRecord::default(), vec![entry("merged")]);
+        logs.push(2, 21, unlock, vec![entry("written")]);
+
+        let sweep = CommandRecord {
+            cause: Cause::Expiry.into(),
+            ..CommandRecord::default()
+        };
+        let mut commands: Vec<_> = logs.commands(2).collect();
+        commands[0].record = &sweep;
+
+        let mut excerpt = Excerpt::of_users([(BOB.into(), Moment::at(10))], true);
+        let keys = Keys::default();
+        let limits = SqlLimits::DEFAULT;
+        for command in commands {
+            excerpt
+                .apply(command.effects, Some(&command), &cursor(2), &keys, &limits)
+                .unwrap();
+        }
+        let data = excerpt.data(BOB.as_bytes()).unwrap();
+        assert_eq!(data.count(Table::Objects), 0);
+    }
 
     /// Each change writes a key of its own. Some are unlocks, whose commits have any times.
     #[test]

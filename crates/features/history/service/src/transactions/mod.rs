@@ -26,7 +26,7 @@ use cirrus_proto::v1::Cause;
 use self::ledger::commit_stored_by;
 
 /// Whether a command changes what clients see of its users. Sweeps only remove what nobody sees any
-/// more, and do not wait for locks.
+/// more, or move a database's pages, and do not wait for locks.
 pub(crate) fn is_visible(record: &CommandRecord) -> bool {
     !matches!(record.cause(), Cause::Expiry | Cause::Maintenance)
 }

@@ -12,7 +12,8 @@ use cirrus_kv::tables::database_pages::pages_of;
 use cirrus_kv::transactions::locks::may_be_locked;
 use cirrus_kv::{Transaction, effect};
 use cirrus_proto::internal::v1::{
-    DatabaseStage, SqlChange, StagedPages, StoredDatabase, StoredDelta, SweepOutcome, Table,
+    DatabaseStage, SqlChange, StagedPages, StoredDatabase, StoredDelta, SweepOutcome, SweepPages,
+    Table,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
@@ -109,10 +110,11 @@ impl Stageable for DatabaseSet {
         Ok(Some(start..end))
     }
 
+    fn needs_merge(&self, transaction: &Transaction<'_>) -> Result<bool, Failure> {
+        Ok(self.role(transaction)? == SetRole::Delta)
+    }
+
     fn merge(&self, transaction: &mut Transaction<'_>) -> Result<u32, Failure> {
-        if self.role(transaction)? != SetRole::Delta {
-            return Ok(0);
-        }
         Ok(merge_delta(transaction, &self.database)?.removed)
     }
 
@@ -343,6 +345,9 @@ pub fn is_live(entry: &StoredDatabase) -> bool {
 }
 
 /// Merges a part of a delta, or deletes some pages of sets that were replaced or abandoned.
-pub fn sweep_page_sets(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-    page_sets::sweep::<DatabaseSet>(transaction)
+pub fn sweep_page_sets(
+    request: SweepPages,
+    transaction: &mut Transaction<'_>,
+) -> Result<SweepOutcome, Failure> {
+    page_sets::sweep::<DatabaseSet>(request, transaction)
 }

@@ -1,6 +1,7 @@
 //! A private copy changes its database all at once, or not at all.
 
 use cirrus_proto::Reason;
+use cirrus_proto::internal::v1::SweepPages;
 use cirrus_sql::{Cell, sweep_page_sets};
 
 use crate::shard::{Shard, book, text};
@@ -58,7 +59,7 @@ fn a_dropped_table_takes_no_space_and_vacuum_removes_its_pages() {
         let vacuumed = shard.prepare("VACUUM", write_set_bytes);
         shard.commit_change(&vacuumed).unwrap();
         shard
-            .commit(|_, transaction| sweep_page_sets(transaction))
+            .commit(|_, transaction| sweep_page_sets(SweepPages { merges: true }, transaction))
             .unwrap();
         assert_eq!(shard.stored_keys(), 2, "the entry and the first page");
     }

@@ -2,10 +2,14 @@
 
 use std::ops::ControlFlow;
 
-use cirrus_kv::View as _;
+use bytes::Bytes;
 use cirrus_kv::transactions::participant;
-use cirrus_proto::internal::v1::{Lock, StoredDatabase, Table, Unlock};
-use cirrus_sql::{Removal, database_of_page, decode_entry, entry_key, export, sweep_page_sets};
+use cirrus_kv::{Transaction, View as _};
+use cirrus_proto::internal::v1::{Lock, StagedPages, StoredDatabase, SweepPages, Table, Unlock};
+use cirrus_sql::{
+    Databases, Removal, database_of_page, decode_entry, discard_page_set, entry_key, export,
+    sweep_page_sets,
+};
 use proptest::prelude::*;
 
 use crate::shard::{AMPLE, Shard, book, text};
@@ -37,7 +41,11 @@ fn change_on_copy(shard: &mut Shard, sql: &str) {
 
 /// Returns whether the sweep has found any work.
 fn sweep(shard: &mut Shard) -> bool {
-    let outcome = shard.commit(|_, transaction| sweep_page_sets(transaction));
+    sweep_with(shard, SweepPages { merges: true })
+}
+
+fn sweep_with(shard: &mut Shard, request: SweepPages) -> bool {
+    let outcome = shard.commit(|_, transaction| sweep_page_sets(request, transaction));
     outcome.unwrap().removed > 0
 }
 
@@ -108,6 +116,31 @@ fn a_merge_changes_neither_the_file_nor_its_generation_nor_its_time() {
 
     shard.sql(&book(), &update_every(100)).unwrap();
     assert!(!entry(&shard).is_from_merge);
+}
+
+#[test]
+fn a_sweep_without_merges_leaves_a_delta_alone_but_deletes_the_sets_behind_it() {
+    let mut shard = filled_shard();
+    change_on_copy(&mut shard, &update_every(3));
+    let entry_before = entry(&shard);
+    let keys_before = shard.stored_keys();
+
+    let last_set = (&book(), u64::MAX);
+    let part = StagedPages {
+        first_page: 1,
+        pages: vec![Bytes::from_static(b"page")],
+        ..StagedPages::default()
+    };
+    let abandon = |databases: &mut Databases, transaction: &mut Transaction<'_>| {
+        databases.stage(transaction, last_set, &part)?;
+        discard_page_set(transaction, last_set.0, last_set.1)
+    };
+    shard.commit(abandon).unwrap();
+    assert!(shard.stored_keys() > keys_before);
+
+    while sweep_with(&mut shard, SweepPages { merges: false }) {}
+    assert_eq!(entry(&shard), entry_before);
+    assert_eq!(shard.stored_keys(), keys_before);
 }
 
 #[test]

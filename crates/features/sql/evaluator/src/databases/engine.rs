@@ -6,7 +6,7 @@ use cirrus_kv::{Savepoint, Transaction, named_database};
 use cirrus_lua::{SqlOutcome, SqlRequest};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{RestoreUser, SweepOutcome};
+use cirrus_proto::internal::v1::{RestoreUser, SweepOutcome, SweepPages};
 use cirrus_proto::v1::{DatabaseEffect, SqlDatabase};
 use cirrus_sql::{DatabaseId, DoubleQuotes, changed_databases};
 
@@ -72,8 +72,12 @@ impl DatabaseEngine for SqlCommands {
         Ok(())
     }
 
-    fn sweep(&self, transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-        cirrus_sql::sweep_page_sets(transaction)
+    fn sweep(
+        &self,
+        request: SweepPages,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<SweepOutcome, Failure> {
+        cirrus_sql::sweep_page_sets(request, transaction)
     }
 }
 
