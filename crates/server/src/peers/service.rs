@@ -17,7 +17,7 @@ use cirrus_proto::internal::v1::{
     SnapshotChunk, execute_request, execute_response,
 };
 use cirrus_proto::v1::FollowLogsRequest;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_routing::RequestReceiver;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
@@ -110,6 +110,7 @@ impl NodeService {
                     .forwarded_commands
                     .check_forwarded(shard_id, &command)
                     .await?;
+                let is_from_client = matches!(command.principal(), Principal::Client(_));
                 let command = Arc::new(command);
                 memory.extend_to(&command);
                 let executed = node
@@ -117,6 +118,15 @@ impl NodeService {
                     .command_inline(shard_id, command, deadline, MAY_FORWARD)
                     .await?
                     .value;
+
+                // A shard can produce large replies faster than the other node takes them.
+                let reply_bytes = || executed.reply.encoded_len();
+                if is_from_client
+                    && let Some(origin) = origin
+                    && let Some(failure) = origin.answers.dropped_for_peer(reply_bytes)
+                {
+                    return Err(failure);
+                }
                 return Ok(ExecuteResponse {
                     kind: Some(execute_response::Kind::Reply(executed.reply)),
                     applied_index: executed.applied_index,

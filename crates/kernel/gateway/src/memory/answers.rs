@@ -168,6 +168,15 @@ impl ConnectionAnswers {
         )
     }
 
+    /// Like [`Self::dropped`], on the connection of a node that forwards the commands of many
+    /// clients. Their answers are only dropped at this node's limit.
+    pub fn dropped_for_peer(&self, answer_bytes: impl FnOnce() -> usize) -> Option<Failure> {
+        if !self.answers.is_full() {
+            return None;
+        }
+        self.dropped(answer_bytes)
+    }
+
     fn add(&self, request: u64, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.answers.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -337,6 +346,15 @@ mod tests {
         assert!(!read.is_finished());
         drop(waits);
         read.await.unwrap();
+    }
+
+    #[test]
+    fn an_answer_for_another_node_is_only_dropped_at_the_nodes_limit() {
+        let waiting = connection(&Answers::new(10_000, 100_000));
+        let _waits = answer(&waiting, 100_000);
+        assert_eq!(waiting.dropped_for_peer(|| 5_000), None);
+        let _waits_too = answer(&waiting, 5_000);
+        assert!(waiting.dropped_for_peer(|| 5_000).is_some());
     }
 
     #[test]

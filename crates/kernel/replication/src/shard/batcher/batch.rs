@@ -6,6 +6,7 @@ use cirrus_kv::ShardHead;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::Reply;
+use prost::Message as _;
 
 use super::{Batch, PendingReply};
 use crate::shard::mailbox::Envelope;
@@ -13,7 +14,7 @@ use crate::shard::term::Leadership;
 
 /// Maximum number of commands in one proposal.
 const BATCH_COMMANDS_MAX: usize = 512;
-/// A batch takes no further command once its effects have reached this size, in bytes.
+/// A batch takes no further command once its effects and replies have reached this size, in bytes.
 const BATCH_BYTES_TARGET: usize = 1024 * 1024;
 
 impl Batch {
@@ -58,6 +59,9 @@ impl Batch {
     pub(super) fn add_reply(&mut self, envelope: Envelope, result: Result<Reply, Failure>) {
         if self.effects.is_empty() && envelope.needs_entry() {
             self.needs_entry = true;
+        }
+        if let Ok(reply) = &result {
+            self.bytes += reply.encoded_len();
         }
         if self.first_command.is_none() {
             self.first_command = Some(envelope.command);
@@ -105,4 +109,29 @@ fn effect_bytes(effect: &pb::Effect) -> usize {
         _ => 0,
     };
     effect.key.len() + value_bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use cirrus_proto::v1::CallResponse;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn a_large_reply_fills_its_batch() {
+        let (envelope, _client) = Envelope::new(1, Arc::default(), Instant::now());
+        let response = CallResponse {
+            result: vec![0; BATCH_BYTES_TARGET].into(),
+            ..CallResponse::default()
+        };
+        let kind = Some(pb::reply::Kind::Call(response.into()));
+
+        let mut batch = Batch::default();
+        assert!(batch.has_room());
+        batch.add_reply(*envelope, Ok(Reply { kind }));
+        assert!(!batch.has_room());
+    }
 }
