@@ -15,6 +15,8 @@ pub const MAX: u32 = 5;
 pub const SAFE_DEFAULTS: u32 = 5;
 /// The level at which a large change of a database stages only the pages that it has written.
 pub const SQL_DELTAS: u32 = 5;
+/// The level at which transactions of one home shard may hold a lock together.
+pub const SHARED_GRANTS: u32 = 5;
 /// Stands for [`ClusterLevel::Unknown`] in messages, files and metrics.
 pub const UNKNOWN: u32 = 0;
 

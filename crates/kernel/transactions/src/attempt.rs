@@ -13,7 +13,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::settings::WAIT_FOR_CLOCKS;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
-use cirrus_routing::{RequestPath, Router};
+use cirrus_routing::RequestPath;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -49,6 +49,13 @@ impl Ending {
     }
 }
 
+/// Whether a transaction may share its locks with others of its home shard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sharing {
+    Allowed,
+    Forbidden,
+}
+
 /// A Lock that a shard has refused, since another transaction was in the way.
 pub(crate) struct LostLock {
     pub(crate) shard_id: u32,
@@ -67,7 +74,7 @@ fn too_large(field: &str, actual: usize, limit: usize, problem: &str) -> Failure
 /// A transaction from its opening until it commits or gives up. A step that ends it returns the
 /// [`Ending`] as its error.
 pub(crate) struct Attempt<'a> {
-    router: &'a Router,
+    path: &'a RequestPath,
     home: &'a Shard,
     handover: &'a Handover,
     limits: Limits,
@@ -75,6 +82,7 @@ pub(crate) struct Attempt<'a> {
     transaction: OpenTransaction,
     remote: Arc<RemoteData>,
     settling: Settling,
+    sharing: Sharing,
     /// Where the transaction may have locks.
     receipts: Vec<LockReceipt>,
     decision: Decision,
@@ -87,6 +95,7 @@ impl<'a> Attempt<'a> {
         handover: &'a Handover,
         contested: &'a Contested,
         settling: Settling,
+        sharing: Sharing,
     ) -> Result<Self, Failure> {
         let transaction_id = rand::random::<u64>().max(1);
         if let Some(activity) = &handover.activity {
@@ -99,7 +108,7 @@ impl<'a> Attempt<'a> {
         remote.ignores_clock_gaps = path.cluster.layout().setting(&WAIT_FOR_CLOCKS) == 0;
 
         Ok(Attempt {
-            router: &path.router,
+            path,
             home,
             handover,
             limits: path.cluster.limits(),
@@ -107,6 +116,7 @@ impl<'a> Attempt<'a> {
             transaction,
             remote: Arc::new(remote),
             settling,
+            sharing,
             receipts: Vec::new(),
             decision: Decision::Aborted,
         })
@@ -150,7 +160,7 @@ impl<'a> Attempt<'a> {
                 format!("run {run_number} with locks is discarded, since it needs more")
             });
             self.settling.note_discarded_run(&mut needs);
-            locks = match self.router.shard_map() {
+            locks = match self.path.router.shard_map() {
                 Ok(map) => needs.by_shard(&map),
                 Err(failure) => return Ending::Unavailable(failure),
             };
@@ -178,8 +188,8 @@ impl<'a> Attempt<'a> {
             RunOutcome::Incomplete(needs) => Ok(needs),
             RunOutcome::Conflict => Err(Ending::Conflict(None)),
             RunOutcome::Closed => {
-                let text = "the transaction's shard has lost its leader, or a user in the \
-                            transaction is being erased; retry shortly";
+                let text = "the transaction has lost its locks, for example to a change of leader \
+                            or to the erasure of a user; retry shortly";
                 Err(Ending::Unavailable(Failure::new(Reason::NotReady, text)))
             }
             RunOutcome::Ended(result, commit) => {
@@ -317,7 +327,7 @@ impl<'a> Attempt<'a> {
         let needs_space = describe(self.handover.command()).properties().space == Space::Needed;
         let read_bytes_max = answer_bytes_max(locks.len());
 
-        for lock in locks.values_mut() {
+        for (shard_id, lock) in locks {
             lock.transaction_id = self.transaction.id();
             lock.age = Some(self.handover.age());
             lock.home_slot = self.handover.home_slot;
@@ -325,8 +335,21 @@ impl<'a> Attempt<'a> {
             lock.needs_space = needs_space;
             lock.has_fixed_time = self.settling.fixed_time_ms().is_some();
             lock.read_bytes_max = read_bytes_max;
+            lock.may_share = self.may_share(*shard_id, lock);
             self.contested.add_to(lock);
         }
+    }
+
+    /// Whether other transactions of the home shard may hold a lock together with this one.
+    fn may_share(&self, shard_id: u32, lock: &Lock) -> bool {
+        // Writes to the home's own users are not passed on, and neither are the bytes that a user
+        // has stored.
+        let rights = self.path.evaluators.rights();
+        self.sharing == Sharing::Allowed
+            && shard_id != self.home.id()
+            && lock.ranges.is_empty()
+            && !lock.has_fixed_time
+            && lock.users.iter().all(|user| rights.quota_bytes(user) == 0)
     }
 
     /// Takes in the answers to a round of Locks. It goes through all of them even if one ends the
@@ -352,7 +375,7 @@ impl<'a> Attempt<'a> {
             };
 
             // The next run misses the same data again, and the shard map has the split by then.
-            let was_split = self.router.learn_split(&failure);
+            let was_split = self.path.router.learn_split(&failure);
             if was_split {
                 continue;
             }
@@ -399,7 +422,7 @@ impl<'a> Attempt<'a> {
     }
 
     async fn send(&self, shard_id: u32, lock: &Lock, deadline: Instant) -> Result<Locked, Failure> {
-        send(self.router, shard_id, lock.clone().into(), deadline)
+        send(&self.path.router, shard_id, lock.clone().into(), deadline)
             .await?
             .try_into()
     }

@@ -9,7 +9,8 @@ use cirrus_kv::describe;
 use cirrus_kv::transactions::{Contested, Settling};
 use cirrus_platform::retry::{Retries, RetryPolicy};
 use cirrus_platform::tasks::Tasks;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::routing::routing_key;
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{CommandResult, Handover, Shard};
 use cirrus_routing::RequestPath;
 use futures::future::join_all;
@@ -18,11 +19,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use crate::attempt::{Attempt, Ending};
+use crate::attempt::{Attempt, Ending, Sharing};
 use crate::completion::{Completion, Unfinished, Urgency};
 use crate::concurrency::ConcurrencyLimit;
 use crate::home_queue::{HomeQueue, Ticket};
-use crate::progress::{Progress, RestartCause, describe_metrics};
+use crate::progress::{Progress, RestartCause, call_of, describe_metrics};
 use crate::spans;
 
 /// How long a transaction pauses after a shard has failed to answer.
@@ -126,7 +127,7 @@ impl Coordinator {
     }
 
     /// Waits until the earlier transactions of the command's user have had their turns. Returns
-    /// `None` if the command has no user.
+    /// `None` if the command has no user, or needs no turn.
     async fn wait_for_user(
         &self,
         home: &Shard,
@@ -134,7 +135,7 @@ impl Coordinator {
         progress: &mut Progress,
     ) -> Result<Option<Ticket<'_>>, Failure> {
         let user = describe(handover.command()).scope().user();
-        if user.is_empty() {
+        if user.is_empty() || self.needs_no_turn(handover) {
             return Ok(None);
         }
 
@@ -156,6 +157,26 @@ impl Coordinator {
         Ok(Some(ticket))
     }
 
+    /// Whether a call only needs one user of another shard, whom its keys name. Others of its own
+    /// user cannot change that, and those that need the same one should arrive with it.
+    fn needs_no_turn(&self, handover: &Handover) -> bool {
+        let Some(needed) = handover.needs.only_user() else {
+            return false;
+        };
+        let mut keys = describe(handover.command()).scope().keys();
+        self.sharing_of(handover) == Sharing::Allowed && keys.any(|key| routing_key(key) == needed)
+    }
+
+    fn sharing_of(&self, handover: &Handover) -> Sharing {
+        let level = self.path.cluster.feature_level();
+        let is_call = call_of(handover.command()).is_some();
+        if is_call && level.has_reached(feature_level::SHARED_GRANTS) {
+            Sharing::Allowed
+        } else {
+            Sharing::Forbidden
+        }
+    }
+
     /// Makes attempts until one has an answer, the deadline passes, or the client gives up. Leaves
     /// those that may still hold locks in `unfinished`.
     async fn try_until_deadline(
@@ -168,9 +189,11 @@ impl Coordinator {
         let mut first_locks = handover.needs.by_shard(&*self.path.router.shard_map()?);
         let mut contested = Contested::default();
         let mut settling = Settling::after_run(&handover.needs);
+        let mut sharing = self.sharing_of(handover);
         let mut retries = RETRY.start_until(handover.deadline());
         loop {
-            let mut attempt = Attempt::open(&self.path, home, handover, &contested, settling)?;
+            let mut attempt =
+                Attempt::open(&self.path, home, handover, &contested, settling, sharing)?;
             let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
 
@@ -189,7 +212,11 @@ impl Coordinator {
                     }
                     RestartCause::Conflict
                 }
-                Ending::Unavailable(failure) => RestartCause::Unavailable(failure),
+                Ending::Unavailable(failure) => {
+                    // It may have been unable to use what it has inherited.
+                    sharing = Sharing::Forbidden;
+                    RestartCause::Unavailable(failure)
+                }
             };
             progress.restart(&cause);
             settling = Settling::default();

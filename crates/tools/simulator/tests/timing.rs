@@ -351,6 +351,11 @@ fn a_call_across_shards_finishes_beyond_its_budget_and_pays_for_all_runs() {
 }
 
 #[test]
+fn calls_that_wait_for_one_user_share_its_lock_and_lose_no_write() {
+    holds_under_load("shared-grants");
+}
+
+#[test]
 fn reads_across_shards_write_no_entries_see_one_moment_and_do_not_starve() {
     holds("reads-across-shards");
 }

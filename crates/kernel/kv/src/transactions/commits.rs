@@ -111,6 +111,7 @@ pub fn unlock_of(commit: &StoredCommit, slots: SlotRange) -> Unlock {
         origin,
         clock_ms: commit.committed_at_ms,
         may_ride: false,
+        predecessors: commit.predecessors.clone(),
     }
 }
 

@@ -41,9 +41,9 @@
 //! 3. All parts of a lock have the same transaction and token, and lie in the buckets that its
 //!    receipt names. So an Unlock need not look in any others.
 //! 4. Adding a lock clears no bit. Removing one sets none, and clears only those that it names.
-//! 5. No two transactions hold the same user, and while one holds a range, no other holds any user.
-//!    Several may hold ranges. One transaction may hold a user twice, with different tokens, if a
-//!    copy of its Lock arrives late.
+//! 5. No two transactions hold the same user, unless they share a grant. While one holds a range, no
+//!    other holds any user. Several may hold ranges. One transaction may hold a user twice, with
+//!    different tokens, if a copy of its Lock arrives late.
 //!
 //! The first four are asserted for what this module writes, but not for what it reads, since stored
 //! bytes may be damaged. The fifth is up to the executor, which asks [`against_lock`] before it
@@ -53,7 +53,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{LockReceipt, StoredLock, StoredLocks, Table};
+use cirrus_proto::internal::v1::{LockReceipt, StoredLock, StoredLocks, Table, Unlock};
 use cirrus_proto::routing::slot;
 use prost::Message as _;
 
@@ -162,6 +162,21 @@ pub fn against_lock(
     }
 
     locks.retain(|lock| lock.transaction_id != transaction_id);
+    Ok(locks)
+}
+
+/// Returns the locks of the transactions whose writes must be applied before those of an Unlock.
+pub fn against_unlock(
+    view: &dyn View,
+    buckets: u64,
+    unlock: &Unlock,
+) -> Result<Vec<StoredLock>, Failure> {
+    if unlock.predecessors.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut locks = all(view, buckets & unlock.buckets)?;
+    locks.retain(|lock| unlock.predecessors.contains(&lock.transaction_id));
     Ok(locks)
 }
 

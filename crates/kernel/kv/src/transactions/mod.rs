@@ -10,8 +10,8 @@
 //!
 //! Invariants:
 //! - A run that has met a lock, or has missed data of another shard, has no effects.
-//! - A lock on a user is exclusive. A lock on a range only keeps writers out: its holder locks each
-//!   user that it writes.
+//! - A lock on a user is exclusive, except among the transactions that share a grant: see
+//!   `sharing`. A lock on a range only keeps writers out: its holder locks each user that it writes.
 //! - Only an Unlock drops a lock, and it applies its writes only if it finds a lock with one of its
 //!   tokens.
 //!
@@ -32,6 +32,7 @@ mod read_ahead;
 mod recent_writes;
 mod remote_data;
 mod settling;
+mod sharing;
 mod wide_scans;
 
 pub use self::clocks::{Clocks, FOLLOWED_GAP_MAX_MS};
@@ -45,4 +46,5 @@ pub use self::needs::{Needs, answer_bytes_max, steps_of_round};
 pub use self::recent_writes::RecentWrites;
 pub use self::remote_data::RemoteData;
 pub use self::settling::Settling;
+pub use self::sharing::{Inheritance, SharedLock};
 pub use crate::state::isolated::{IsolatedView, Reach, RemoteUse};

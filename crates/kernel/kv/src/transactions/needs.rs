@@ -126,6 +126,12 @@ impl Needs {
         self.users.first().map(|user| &user[..])
     }
 
+    /// Returns the user that must be locked, if nothing else must.
+    pub fn only_user(&self) -> Option<&[u8]> {
+        let is_only = self.users.len() == 1 && self.ranges.is_empty();
+        self.first_user().filter(|_| is_only)
+    }
+
     /// Whether only single entries are needed, and only of users for whom `is_expected` holds.
     pub(super) fn has_only_entries(&self, is_expected: impl Fn(&[u8]) -> bool) -> bool {
         self.ranges.is_empty() && self.users.iter().all(|user| is_expected(user))

@@ -9,7 +9,8 @@ use cirrus_proto::merge::Direction;
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
-use super::footprint::is_within;
+use super::footprint::{is_within, lock_name};
+use super::sharing::{Inheritance, SharedLock};
 use super::wide_scans::Unread;
 use crate::effect;
 use crate::state::per_table::{PerTable, range};
@@ -37,8 +38,8 @@ struct Coverage<'d> {
     last_slot: u32,
 }
 
-/// The answers to a transaction's Locks. Nobody else can change this data until the locks are
-/// released.
+/// The answers to a transaction's Locks. Until the locks are released, only the transactions that
+/// share them can change this data: see [`Inheritance`].
 #[derive(Clone, Debug, Default)]
 pub struct RemoteData {
     transaction_id: u64,
@@ -51,6 +52,7 @@ pub struct RemoteData {
     /// the command can record the failure.
     pub refusal: Option<Failure>,
     receipts: Vec<LockReceipt>,
+    shared_locks: Vec<SharedLock>,
     /// The names of the users that are locked.
     locked: BTreeSet<Bytes>,
     /// Those users, and the owners of all that was read.
@@ -81,6 +83,12 @@ impl RemoteData {
         self.bytes += locked.encoded_len();
         self.revision = self.revision.max(locked.revision);
         self.catalog_index = self.catalog_index.max(locked.catalog_index);
+        if !locked.sharers.is_empty() {
+            self.shared_locks.push(SharedLock {
+                users: users.clone(),
+                sharers: locked.sharers,
+            });
+        }
         self.locked.extend(users);
         if let Some(receipt) = locked.receipt {
             self.receipts.push(receipt);
@@ -120,6 +128,25 @@ impl RemoteData {
     /// Returns the receipts of all locks.
     pub fn receipts(&self) -> &[LockReceipt] {
         &self.receipts
+    }
+
+    /// Returns the locks that other transactions hold, too.
+    pub fn shared_locks(&self) -> &[SharedLock] {
+        &self.shared_locks
+    }
+
+    /// Returns the data as it is after the writes of the transaction's predecessors.
+    pub fn with_inheritance(&self, inheritance: &Inheritance) -> RemoteData {
+        let mut current = self.clone();
+        for write in inheritance.writes() {
+            // The answer to the shared Lock may have been lost.
+            let user = lock_name(write.table(), &write.key);
+            if user.is_some_and(|user| self.has_locked(&user)) {
+                let value = effect::value_after(write).cloned();
+                current.entries[write.table()].insert(write.key.clone(), value);
+            }
+        }
+        current
     }
 
     /// Returns the users whose data was locked or read.

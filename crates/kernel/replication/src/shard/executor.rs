@@ -95,6 +95,8 @@ pub(crate) struct Executor {
     pub(crate) confirmer: Arc<Confirmer>,
     /// When the window opens or a waiter is due, whichever comes first.
     pub(crate) wakes_at: Option<Instant>,
+    /// That of the latest [`Leadership`].
+    pub(crate) epoch: u64,
     pub(crate) timer_notice: Arc<tokio::sync::Notify>,
     pub(crate) metrics: ExecutorMetrics,
     /// Counts the executor's rounds and batches, which shows that it is not stuck.
@@ -231,7 +233,8 @@ impl Executor {
 
     /// Begins to evaluate in a term, or begins again after a failed proposal. Returns `None` if the
     /// state is unreadable.
-    fn begin_leading(&self, term: u64) -> Option<Leadership> {
+    fn begin_leading(&mut self, term: u64) -> Option<Leadership> {
+        self.epoch += 1;
         match self.load_leadership(term) {
             Ok(leading) => {
                 self.clock.follow(leading.head);
@@ -258,6 +261,7 @@ impl Executor {
 
         Ok(Leadership {
             term,
+            epoch: self.epoch,
             head,
             stored_clock_ms: head.clock_ms,
             overlay: Overlay::new(),

@@ -88,7 +88,7 @@ use crate::shard::mailbox::{Mailbox, Message};
 use crate::shard::read_index::{LedShard, ReadIndex};
 use crate::shard::scheduler::Scheduler;
 use crate::shard::sleep::Sleep;
-use crate::shard::transactions::run::OpenIds;
+use crate::shard::transactions::open::OpenIds;
 use crate::shard::transactions::{ContentionMeter, Handover};
 use crate::shard::unlogged::Confirmer;
 use crate::shard::waves::Waves;
@@ -305,6 +305,7 @@ impl Shard {
                 mailbox: mailbox.clone(),
             }),
             wakes_at: None,
+            epoch: 0,
             timer_notice: context.timer_notice.clone(),
             metrics: ExecutorMetrics::new(shard_id),
             steps: Arc::default(),

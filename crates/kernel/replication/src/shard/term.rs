@@ -14,6 +14,8 @@ use crate::shard::unlogged::Predecessors;
 /// The executor's state for a term in which this replica leads.
 pub(crate) struct Leadership {
     pub(crate) term: u64,
+    /// Counts the executor's leaderships. After a failed proposal, another begins in the same term.
+    pub(crate) epoch: u64,
     pub(crate) head: ShardHead,
     /// The time in the last head that was stored, or that a proposal in flight will store.
     pub(crate) stored_clock_ms: u64,
@@ -87,6 +89,7 @@ mod tests {
     fn leadership() -> Leadership {
         Leadership {
             term: 1,
+            epoch: 1,
             head: ShardHead::default(),
             stored_clock_ms: 0,
             overlay: Overlay::new(),

@@ -32,6 +32,7 @@ mod planned_changes;
 mod readiness;
 mod refusals;
 mod same_answers;
+mod shared_grants;
 mod slow_elections;
 mod slow_nodes;
 mod sorted_map;
@@ -206,6 +207,8 @@ pub(crate) enum Scenario {
     TimeAfterJump,
     /// Each run of a call across shards takes more than its library's budget.
     BudgetAcrossShards,
+    /// Many calls wait for the same users in other shards, also during failovers and splits.
+    SharedGrants,
     /// Calls, `Transact` and Redis's commands read several shards, alone and beside writers.
     ReadsAcrossShards,
     /// The client and each node are killed at various moments of a deploy, while calls run.
@@ -242,6 +245,7 @@ impl Scenario {
                 | Scenario::LaggingCatalog
                 | Scenario::ColdCommands
                 | Scenario::ColdReads
+                | Scenario::SharedGrants
                 | Scenario::SortedMap
                 | Scenario::Users
                 | Scenario::Disconnects
@@ -373,6 +377,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::ExpiryAcrossShards => across_shards::expiry_after_a_jump(cluster),
             Scenario::TimeAfterJump => across_shards::time_after_a_jump(cluster),
             Scenario::BudgetAcrossShards => across_shards::budget(cluster),
+            Scenario::SharedGrants => shared_grants::run(cluster),
             Scenario::ReadsAcrossShards => lock_free_reads::run(cluster),
             Scenario::InterruptedDeploys => deploys::run(cluster),
             Scenario::LaggingCatalog => lagging_catalog::run(cluster),

@@ -203,7 +203,7 @@ impl Cut {
 }
 
 /// Returns the writes of committed transactions that their shards have not applied at the cut, with
-/// their slots. They are still sealed. A shard has not applied them if it holds a lock with one of
+/// their slots, in order. They are still sealed. A shard has not applied them if it holds a lock with one of
 /// the record's tokens. All other locks belong to no commit, and just vanish.
 pub(super) fn outstanding_writes<'l>(
     shards: &[(SlotRange, &'l Ledger)],
@@ -212,6 +212,8 @@ pub(super) fn outstanding_writes<'l>(
     for (slots, ledger) in shards {
         commits.extend(ledger.home_commits(Some(*slots)));
     }
+    // Transactions that have shared a lock may write the same keys.
+    commits.sort_by_key(|commit| commit.depth);
 
     let mut writes = Vec::new();
     for (slots, ledger) in shards {
@@ -238,8 +240,14 @@ pub(super) fn outstanding_writes<'l>(
 
 #[cfg(test)]
 mod tests {
+    use cirrus_kv::effect;
+    use cirrus_kv::transactions::locks;
+    use cirrus_proto::internal::v1::Table;
+    use prost::Message as _;
+
     use super::*;
     use crate::transactions::examples::{BOB, commit, lock, write};
+    use crate::transactions::ledger::commit_stored_by;
 
     fn at(shard_id: u32, index: u64) -> ChangeAddress {
         ChangeAddress {
@@ -342,6 +350,22 @@ mod tests {
         );
         assert_eq!(with(&home, &none), [], "unlocked");
         assert_eq!(with(&none, &ledger(&[lock(7, 70, 1)])), [], "not committed");
+    }
+
+    #[test]
+    fn commits_under_a_shared_lock_are_finished_in_their_order() {
+        let mut successor = commit(3, 30, 1, 2);
+        let mut record = commit_stored_by(&successor).unwrap().unwrap();
+        record.depth = 1;
+        successor = effect::put(Table::Meta, successor.key, record.encode_to_vec().into());
+        let home = ledger(&[successor, commit(7, 70, 1, 2)]);
+
+        let mut other_bucket = lock(3, 30, 1);
+        other_bucket.key = [locks::PREFIX, &[1]].concat().into();
+        let locked = ledger(&[other_bucket, lock(7, 70, 1)]);
+
+        let writes = outstanding(&[(0, 8191, &home), (8192, 16383, &locked)]);
+        assert_eq!(writes, [write(BOB, 7), write(BOB, 3)]);
     }
 
     #[test]

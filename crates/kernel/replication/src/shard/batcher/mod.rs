@@ -53,10 +53,10 @@ use crate::shard::command_view::{CommandView, Obstacle};
 use crate::shard::evaluator::{Evaluated, Evaluator, ThreadKind};
 use crate::shard::mailbox::{CommandResult, Envelope};
 use crate::shard::prefetches;
-use crate::shard::scheduler::{LocalLocks, Scheduler, TIME_SLICE};
+use crate::shard::scheduler::{Grants, LocalLocks, Scheduler, TIME_SLICE};
 use crate::shard::sealing::{Sealed, seal};
 use crate::shard::term::Leadership;
-use crate::shard::transactions::run::OpenIds;
+use crate::shard::transactions::open::OpenIds;
 use crate::state_view::StateView;
 
 /// A command whose preparation was outdated this often holds its shard up instead, so that it does
@@ -84,7 +84,7 @@ pub(crate) struct Batch {
     limits: Limits,
     /// The sessions that the batch writes at its end.
     sessions: OpenSessions,
-    /// The size of the keys and values that the commands write.
+    /// The size of the keys and values that the commands write, and of their replies.
     bytes: usize,
     /// The latest expiry time that a command has checked and found to have passed.
     expiry_ms: u64,
@@ -162,6 +162,7 @@ struct CommandScheduling<'a> {
     thread: ThreadKind,
     applied: CommandView<'a>,
     local_locks: &'a LocalLocks,
+    grants: &'a Grants,
     clock: &'a ShardClock,
 }
 
@@ -332,6 +333,8 @@ impl Batcher {
             }
         }
 
+        let replies = batch.replies.iter_mut();
+        scheduler.close_grants(replies.filter_map(|reply| reply.result.as_mut().ok()));
         batch.store_sessions(leading);
         batch.store_head_if_needed(leading, &head_before);
         batch.evaluated_in = now - started;
@@ -417,7 +420,7 @@ impl Batcher {
         }
         split::check_slots(&envelope.command, &leading.head)?;
         if let Some(run) = &envelope.run
-            && !run.may_commit(&self.open, leading.term, leading.sealer.as_deref())
+            && !run.may_commit(leading, envelope.preparation.is_some())
         {
             return Err(Deferral::NewTransaction.into());
         }
@@ -431,6 +434,7 @@ impl Batcher {
             thread,
             applied: CommandView::new(&self.state, thread, discardable_time, &self.simulated_wait),
             local_locks: scheduler.local_locks(),
+            grants: scheduler.grants(),
             clock: &self.clock,
         };
         let view = leading.overlay.over(&scheduling.applied);
@@ -496,7 +500,7 @@ impl Batcher {
             let sealed = self.seal(sealer, command, &remote_effects)?;
             let remote_writes = match sealed {
                 Some(sealed) => sealed.effects,
-                None => remote_effects,
+                None => remote_effects.clone(),
             };
             let commit_effects = run.commit(&effects, remote_writes, record, &mut head);
             effects.extend(commit_effects);
@@ -520,6 +524,9 @@ impl Batcher {
         leading.head = head;
         leading.overlay.push(leading.sequence + 1, &effects);
         leading.note_writes(&effects);
+        if let Some(run) = &envelope.run {
+            run.pass_on(&remote_effects, leading);
+        }
 
         // Only the log needs these removals, since the command writes the same keys.
         if let Some(expiries) = expiries {

@@ -13,6 +13,8 @@ use cirrus_proto::v1::SlotRange;
 use super::{Batch, Change, CommandScheduling, Stopped, YIELDS_MAX};
 use crate::shard::evaluator::{Attempt, Evaluator};
 use crate::shard::mailbox::Envelope;
+use crate::shard::scheduler::Grants;
+use crate::shard::transactions::run::Run;
 
 /// Evaluates one command in its own transaction, and returns its effects without applying them.
 /// Defers the command if it meets a locked user, or needs data of other shards.
@@ -29,8 +31,10 @@ pub(super) fn run_command(
     tracing::debug!(target: "cirrus_replication::shard::evaluation", "evaluate");
 
     let command = &envelope.command;
-    if let Some(Kind::Lock(lock)) = &command.kind {
-        check_users_are_free(lock, view, &head)?;
+    match &command.kind {
+        Some(Kind::Lock(lock)) => check_users_are_free(lock, view, &head, scheduling.grants)?,
+        Some(Kind::Unlock(unlock)) => check_predecessors_are_applied(unlock, view, &head)?,
+        _ => {}
     }
 
     let shard_slots = if needs_isolation(command, &head) {
@@ -40,12 +44,13 @@ pub(super) fn run_command(
     };
     envelope.shard_slots = shard_slots;
 
+    let remote = envelope.run.as_deref().map(Run::current_data);
     let mut isolation = shard_slots
         .map(|shard_slots| Isolation::new(view, &head, shard_slots, describe(command).scope()));
-    if let Some(run) = &envelope.run {
-        let clocks = scheduling.clock.clocks_of_run(&head, &run.remote);
-        isolation = isolation.map(|isolation| isolation.with_remote(&run.remote, clocks));
-        head.revision = head.revision.max(run.remote.revision());
+    if let Some(remote) = &remote {
+        let clocks = scheduling.clock.clocks_of_run(&head, remote);
+        isolation = isolation.map(|isolation| isolation.with_remote(remote, clocks));
+        head.revision = head.revision.max(remote.revision());
     }
 
     let mut transaction = match &isolation {
@@ -117,10 +122,31 @@ pub(super) fn run_command(
 }
 
 /// Defers a `Lock` while other transactions hold locks that conflict with it.
-fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> Result<(), Stopped> {
+fn check_users_are_free(
+    lock: &pb::Lock,
+    view: &dyn View,
+    head: &ShardHead,
+    grants: &Grants,
+) -> Result<(), Stopped> {
     let footprint = Footprint::of_lock(lock);
-    let holders = locks::against_lock(view, head.lock_buckets, lock.transaction_id, &footprint)?;
-    if holders.is_empty() {
+    let mut held = locks::against_lock(view, head.lock_buckets, lock.transaction_id, &footprint)?;
+    grants.remove_joinable(lock, &mut held);
+    defer_while_held(&held, footprint)
+}
+
+/// Defers an `Unlock` until those that have committed before it under a shared lock are applied.
+fn check_predecessors_are_applied(
+    unlock: &pb::Unlock,
+    view: &dyn View,
+    head: &ShardHead,
+) -> Result<(), Stopped> {
+    let held = locks::against_unlock(view, head.lock_buckets, unlock)?;
+    defer_while_held(&held, Footprint::default())
+}
+
+/// Defers a command, which then reserves `footprint`, if any locks are in its way.
+fn defer_while_held(held: &[pb::StoredLock], footprint: Footprint) -> Result<(), Stopped> {
+    if held.is_empty() {
         return Ok(());
     }
 
@@ -128,7 +154,7 @@ fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> R
         footprint,
         ..Blocked::default()
     };
-    blocked.add_holders(&holders);
+    blocked.add_holders(held);
     Err(Deferral::UserLocks(blocked).into())
 }
 

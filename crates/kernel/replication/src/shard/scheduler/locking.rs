@@ -109,6 +109,10 @@ impl Scheduler {
         let Some(Kind::Lock(lock)) = &envelope.command.kind else {
             return None;
         };
+        if self.grants.admits(lock) {
+            return None;
+        }
+
         let footprint = Footprint::of_lock(lock);
         self.waiters.find_reserver(lock.age, |reserved| {
             reserved.user_locks.overlaps(&footprint)

@@ -18,14 +18,15 @@
 //! - A step for which nobody waits gets no log entry of its own, unless the shard is idle. See
 //!   `riders`.
 //! - A client's command does not begin if it has waited too long to be committed in time.
-//! - A waiter reserves each lock that it has met, and no younger command takes a reserved lock. See
-//!   `locking`.
+//! - A waiter reserves each lock that it has met, and no younger command takes a reserved lock,
+//!   unless it joins an older one. See `locking` and `grants`.
 //! - The commands of a pipeline are done in the order of their arrival.
 //! - A user who has had a time slice goes behind all commands that have arrived by then.
 //! - A command that waits for a lock, a task or another shard takes no room in the mailbox.
 
 mod deferrals;
 mod events;
+mod grants;
 mod inspection;
 mod local_locks;
 mod locking;
@@ -51,6 +52,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::deferrals::{PreparationJob, RemoteView};
 pub(crate) use self::events::{Event, LockRequest, Place, Prepared};
+pub(crate) use self::grants::Grants;
 pub use self::local_locks::LocalLock;
 pub(crate) use self::local_locks::LocalLocks;
 use self::riders::Riders;
@@ -116,6 +118,7 @@ pub(crate) struct Scheduler {
     /// Bounds the waiters that have left the mailbox.
     blocked: Limiter,
     local_locks: LocalLocks,
+    grants: Grants,
     slices: TimeSlices,
     waiters_slice: WaitersSlice,
     /// The users with a command that is being prepared. Their other commands wait, since they would
@@ -155,6 +158,7 @@ impl Scheduler {
                 mailbox.capacity(),
             ),
             local_locks: LocalLocks::default(),
+            grants: Grants::default(),
             slices: TimeSlices::default(),
             waiters_slice: WaitersSlice::FRESH,
             slow_users: BTreeMap::new(),
@@ -533,8 +537,14 @@ impl Scheduler {
         if let Some(request) = &envelope.releases {
             self.unlock(request);
         }
-        if let Some(Kind::Unlock(unlock)) = &envelope.command.kind {
-            self.waiters.release_user_locks(unlock.transaction_id);
+        match (&envelope.command.kind, &reply.kind) {
+            (Some(Kind::Lock(lock)), Some(reply::Kind::Locked(locked))) => {
+                self.add_to_grant(lock, locked, envelope.place.is_some());
+            }
+            (Some(Kind::Unlock(unlock)), _) => {
+                self.waiters.release_user_locks(unlock.transaction_id);
+            }
+            _ => {}
         }
 
         if let Some(place) = envelope.place

@@ -20,6 +20,9 @@ use crate::shard::submitted::Ticket;
 /// The shortest grace period: longer than a commit, or an application's ordinary transaction.
 pub(super) const GRACE_MIN: Duration = Duration::from_millis(100);
 
+/// A new call looks for one of its own user among this many of the oldest waiters.
+const ELDERS_MAX: usize = 64;
+
 /// What a waiter waits for, or has last waited for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Wait {
@@ -72,6 +75,8 @@ pub(super) struct Waiter {
     /// `None` while the command is being evaluated, or is [elsewhere](Wait::Elsewhere).
     pub(super) envelope: Option<Box<Envelope>>,
     pub(super) user: Bytes,
+    /// When it got its place, in Unix milliseconds. Its age may be that of an earlier command.
+    enlisted_at_ms: u64,
     pub(super) wait: Wait,
     /// The end of its grace period, during which it may keep others waiting although it cannot run
     /// itself.
@@ -139,6 +144,7 @@ impl Waiters {
         let waiter = Waiter {
             envelope: None,
             user: Bytes::copy_from_slice(envelope.user()),
+            enlisted_at_ms: self.now_ms,
             wait: Wait::Executor,
             grace_until: Instant::now(),
             reservation: Reservation::default(),
@@ -167,9 +173,23 @@ impl Waiters {
         let upper_half = self.last_serial << 32;
         let lower_half = u64::from(rand::random::<u32>());
         Age {
-            began_at_ms: self.now_ms,
+            began_at_ms: self.elders_time_ms(envelope).unwrap_or(self.now_ms),
             tie_breaker: upper_half | lower_half,
         }
+    }
+
+    /// Returns when the oldest waiter of a call's user got its place. With that age, the user's calls
+    /// win and lose their conflicts together, and so can share grants. Nobody starves, since a
+    /// borrowed age is not passed on.
+    fn elders_time_ms(&self, envelope: &Envelope) -> Option<u64> {
+        let user = envelope.user();
+        if user.is_empty() || !matches!(envelope.command.kind, Some(Kind::Call(_))) {
+            return None;
+        }
+
+        let mut elders = self.all.values().take(ELDERS_MAX);
+        let elder = elders.find(|waiter| waiter.user == user)?;
+        Some(elder.enlisted_at_ms)
     }
 
     pub(super) fn contains(&self, place: Place) -> bool {

@@ -10,6 +10,7 @@
 mod contention;
 mod handover;
 mod locked;
+pub(crate) mod open;
 pub(crate) mod run;
 mod validation;
 

@@ -1,10 +1,9 @@
 //! Runs a command again, with what its transaction has locked in other shards.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cirrus_diagnosis::KillableWork;
-use cirrus_kv::transactions::{Needs, RemoteData, commits};
+use cirrus_kv::transactions::{Inheritance, Needs, RemoteData, commits};
 use cirrus_kv::{MemoryView, ShardHead, Transaction};
 use cirrus_proto::cipher::Sealer;
 use cirrus_proto::internal::v1::{CommandRecord, Effect, StoredCommit};
@@ -14,28 +13,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Handover;
+use super::open::{Heir, OpenIds};
 use crate::shard::Shard;
 use crate::shard::mailbox::{CommandResult, Envelope};
-
-/// The ids of the transactions that this replica coordinates, and that may still commit.
-#[derive(Clone, Default)]
-pub(crate) struct OpenIds {
-    ids: Arc<Mutex<BTreeSet<u64>>>,
-}
-
-impl OpenIds {
-    pub(crate) fn contains(&self, transaction_id: u64) -> bool {
-        self.ids.lock().contains(&transaction_id)
-    }
-
-    fn insert(&self, transaction_id: u64) {
-        self.ids.lock().insert(transaction_id);
-    }
-
-    fn remove(&self, transaction_id: u64) {
-        self.ids.lock().remove(&transaction_id);
-    }
-}
+use crate::shard::term::Leadership;
 
 /// A transaction that may commit in one term of its home shard, until this is dropped. Its locks
 /// are not dropped in the meantime.
@@ -47,7 +28,7 @@ pub struct OpenTransaction {
 
 impl Drop for OpenTransaction {
     fn drop(&mut self) {
-        self.open.remove(self.id);
+        self.open.lock().remove(&self.id);
     }
 }
 
@@ -61,8 +42,8 @@ pub enum RunOutcome {
     Incomplete(Needs),
     /// The run was discarded, and the transaction must release its locks and begin again.
     Conflict,
-    /// The same, since the term has ended, or this node and another shard disagree on whether a
-    /// user was erased. That may last a while.
+    /// The same, since the term has ended, this node and another shard disagree on whether a user
+    /// was erased, or the run cannot use what it has inherited. That may last a while.
     Closed,
 }
 
@@ -71,6 +52,8 @@ pub(crate) struct Run {
     transaction_id: u64,
     term: u64,
     home_slot: u32,
+    open: OpenIds,
+    /// The answers to its Locks, without what it has inherited.
     pub(crate) remote: Arc<RemoteData>,
     /// If it holds locks, it waits for others only until then.
     pub(crate) parks_until: Option<Instant>,
@@ -88,18 +71,58 @@ impl Run {
     /// Whether this run may still commit. Its transaction must still be open in the term in which
     /// it began, which guarantees that its locks are held. And this node must agree with the other
     /// shards on how often each locked user was erased, so that no erased user's values are used.
-    pub(crate) fn may_commit(
-        &self,
-        open: &OpenIds,
-        term: u64,
-        sealer: Option<&dyn Sealer>,
-    ) -> bool {
-        if self.term != term || !open.contains(self.transaction_id) {
+    pub(crate) fn may_commit(&self, leading: &Leadership, is_prepared: bool) -> bool {
+        // A preparation has not seen inherited writes, and a fixed time may be earlier than they.
+        let may_inherit = !is_prepared && self.remote.fixed_time_ms.is_none();
+        let is_usable = match self.open.lock().get(&self.transaction_id) {
+            Some(Some(heir)) => may_inherit && heir.epoch == leading.epoch,
+            Some(None) => true,
+            None => false,
+        };
+        if self.term != leading.term || !is_usable {
             return false;
         }
+
+        let sealer = leading.sealer.as_deref();
         self.remote
             .users()
             .all(|user| current_generation(sealer, &user.name) == user.generation)
+    }
+
+    /// Returns what the run must see of other shards.
+    pub(crate) fn current_data(&self) -> Arc<RemoteData> {
+        match self.open.lock().get(&self.transaction_id) {
+            Some(Some(heir)) => Arc::new(self.remote.with_inheritance(&heir.inheritance)),
+            _ => self.remote.clone(),
+        }
+    }
+
+    /// Passes the unsealed writes of a run that has joined its batch on to the open transactions
+    /// that share its locks.
+    pub(crate) fn pass_on(&self, remote_writes: &[Effect], leading: &Leadership) {
+        let commit = self.commit.lock();
+        let Some(commit) = commit.as_deref() else {
+            return;
+        };
+
+        for lock in self.remote.shared_locks() {
+            let writes = lock.writes_among(remote_writes);
+            if writes.is_empty() {
+                continue;
+            }
+
+            let mut open = self.open.lock();
+            for sharer in lock.sharers.iter().filter(|id| **id != self.transaction_id) {
+                let Some(heir) = open.get_mut(sharer) else {
+                    continue;
+                };
+                let heir = heir.get_or_insert_with(|| Heir {
+                    inheritance: Inheritance::default(),
+                    epoch: leading.epoch,
+                });
+                heir.inheritance.add(commit, &writes);
+            }
+        }
     }
 
     /// Returns the effects that store the commit record, and adds the transaction to the command's
@@ -114,14 +137,18 @@ impl Run {
         record.transaction_id = self.transaction_id;
         let receipts = self.remote.receipts();
         let origin = commits::origin_of(record, home_writes, &remote_writes, receipts);
-        let commit = StoredCommit {
+        let mut commit = StoredCommit {
             transaction_id: self.transaction_id,
             home_slot: self.home_slot,
             committed_at_ms: head.clock_ms,
             receipts: receipts.to_vec(),
             writes: remote_writes,
             origin: Some(origin),
+            ..StoredCommit::default()
         };
+        if let Some(Some(heir)) = self.open.lock().get(&self.transaction_id) {
+            heir.inheritance.order(&mut commit);
+        }
 
         // Storing a record reads nothing, so an empty view will do.
         let empty = MemoryView::new();
@@ -155,7 +182,7 @@ impl OpenTransaction {
             return Err(home.elsewhere());
         };
 
-        home.open.insert(id);
+        home.open.lock().insert(id, None);
         Ok(OpenTransaction {
             id,
             term,
@@ -194,6 +221,7 @@ impl OpenTransaction {
             transaction_id: self.id,
             term: self.term,
             home_slot: handover.home_slot,
+            open: self.open.clone(),
             parks_until: holds_locks.then_some(parks_until),
             remote,
             activity: handover.activity.clone(),
