@@ -1,5 +1,5 @@
 // Gathers the concurrent requests of a client on Node.js, and sends them in pipelines.
-import { setImmediate } from "node:timers";
+import { setImmediate, setTimeout } from "node:timers";
 import type { DescMessage, DescMethodUnary } from "@bufbuild/protobuf";
 import type { Pipelining, UnaryAttempt } from "../attempt.js";
 import type { Nodes } from "../nodes.js";
@@ -132,6 +132,8 @@ export class Dispatcher implements Pipelining {
     if (refusal !== undefined) {
       const pauseMs = refusal.code === "RESOURCE_EXHAUSTED" ? PAUSE_IF_BUSY_MS : PAUSE_IF_UNSUPPORTED_MS;
       this.#pausedUntilMs.set(pipeline.endpoint, performance.now() + pauseMs);
+      // A backlog may be waiting for this. The extra millisecond covers a timer's rounding.
+      setTimeout(() => this.#schedule(), pauseMs + 1).unref();
       this.#putBack(batch.filter((request) => !request.isSettled));
     }
     if (this.#queue.size > 0) this.#schedule();
