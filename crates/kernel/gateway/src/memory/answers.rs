@@ -174,7 +174,19 @@ impl ConnectionAnswers {
         if !self.answers.is_full() {
             return None;
         }
-        self.dropped(answer_bytes)
+
+        let mut failure = self.dropped(answer_bytes)?;
+        failure.message = format!(
+            "the request was executed, but its large response was dropped: the shard's leader has \
+             {} bytes of unsent responses, above limits.answer_bytes; send fewer such requests at \
+             a time, and resend only if the request is safe to repeat",
+            self.answers.bytes()
+        );
+        Some(
+            failure
+                .with("limit", self.answers.node_bytes_max)
+                .with("actual", self.answers.bytes()),
+        )
     }
 
     fn add(&self, request: u64, bytes: usize) {
