@@ -8,7 +8,7 @@ use cirrus_kv::transactions::{
     Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, Settling, answer_bytes_max, steps_of_round,
 };
 use cirrus_kv::{Cost, Space, describe};
-use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit};
+use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::settings::WAIT_FOR_CLOCKS;
 use cirrus_proto::{Failure, Principal, Reason};
@@ -39,6 +39,8 @@ pub(crate) enum Ending {
     /// It has lost against another transaction. If that was in another shard, the next attempt
     /// first waits for this lock there.
     Conflict(Option<Box<LostLock>>),
+    /// The next attempt must share no locks.
+    NeedsOwnLocks,
     /// A shard has not answered.
     Unavailable(Failure),
 }
@@ -54,6 +56,12 @@ impl Ending {
 pub(crate) enum Sharing {
     Allowed,
     Forbidden,
+}
+
+/// Whether a user's lock may be shared. Sharers do not learn how much the others have stored, which
+/// a quota would need.
+pub(crate) fn is_shareable(path: &RequestPath, user: &[u8]) -> bool {
+    path.evaluators.rights().quota_bytes(user) == 0
 }
 
 /// A Lock that a shard has refused, since another transaction was in the way.
@@ -187,9 +195,10 @@ impl<'a> Attempt<'a> {
         match outcome {
             RunOutcome::Incomplete(needs) => Ok(needs),
             RunOutcome::Conflict => Err(Ending::Conflict(None)),
+            RunOutcome::NeedsOwnLocks => Err(Ending::NeedsOwnLocks),
             RunOutcome::Closed => {
-                let text = "the transaction has lost its locks, for example to a change of leader \
-                            or to the erasure of a user; retry shortly";
+                let text = "the transaction's shard has lost its leader, or a user in the \
+                            transaction is being erased; retry shortly";
                 Err(Ending::Unavailable(Failure::new(Reason::NotReady, text)))
             }
             RunOutcome::Ended(result, commit) => {
@@ -342,14 +351,13 @@ impl<'a> Attempt<'a> {
 
     /// Whether other transactions of the home shard may hold a lock together with this one.
     fn may_share(&self, shard_id: u32, lock: &Lock) -> bool {
-        // Writes to the home's own users are not passed on, and neither are the bytes that a user
-        // has stored.
-        let rights = self.path.evaluators.rights();
+        // Writes to the home's own users are not passed on.
         self.sharing == Sharing::Allowed
             && shard_id != self.home.id()
             && lock.ranges.is_empty()
             && !lock.has_fixed_time
-            && lock.users.iter().all(|user| rights.quota_bytes(user) == 0)
+            && lock.reads.iter().all(|read| read.table() == Table::Data)
+            && lock.users.iter().all(|user| is_shareable(self.path, user))
     }
 
     /// Takes in the answers to a round of Locks. It goes through all of them even if one ends the

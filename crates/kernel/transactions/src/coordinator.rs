@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use crate::attempt::{Attempt, Ending, Sharing};
+use crate::attempt::{Attempt, Ending, Sharing, is_shareable};
 use crate::completion::{Completion, Unfinished, Urgency};
 use crate::concurrency::ConcurrencyLimit;
 use crate::home_queue::{HomeQueue, Ticket};
@@ -157,14 +157,16 @@ impl Coordinator {
         Ok(Some(ticket))
     }
 
-    /// Whether a call only needs one user of another shard, whom its keys name. Others of its own
+    /// Whether a call only needs keys of one user of another shard, whom it names. Others of its own
     /// user cannot change that, and those that need the same one should arrive with it.
     fn needs_no_turn(&self, handover: &Handover) -> bool {
-        let Some(needed) = handover.needs.only_user() else {
+        let Some(needed) = handover.needs.only_owner_of_keys() else {
             return false;
         };
         let mut keys = describe(handover.command()).scope().keys();
-        self.sharing_of(handover) == Sharing::Allowed && keys.any(|key| routing_key(key) == needed)
+        self.sharing_of(handover) == Sharing::Allowed
+            && is_shareable(&self.path, needed)
+            && keys.any(|key| routing_key(key) == needed)
     }
 
     fn sharing_of(&self, handover: &Handover) -> Sharing {
@@ -212,11 +214,11 @@ impl Coordinator {
                     }
                     RestartCause::Conflict
                 }
-                Ending::Unavailable(failure) => {
-                    // It may have been unable to use what it has inherited.
+                Ending::NeedsOwnLocks => {
                     sharing = Sharing::Forbidden;
-                    RestartCause::Unavailable(failure)
+                    RestartCause::Conflict
                 }
+                Ending::Unavailable(failure) => RestartCause::Unavailable(failure),
             };
             progress.restart(&cause);
             settling = Settling::default();

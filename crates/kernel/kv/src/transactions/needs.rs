@@ -126,9 +126,10 @@ impl Needs {
         self.users.first().map(|user| &user[..])
     }
 
-    /// Returns the user that must be locked, if nothing else must.
-    pub fn only_user(&self) -> Option<&[u8]> {
-        let is_only = self.users.len() == 1 && self.ranges.is_empty();
+    /// Returns the user that must be locked, if only single keys of that one are needed.
+    pub fn only_owner_of_keys(&self) -> Option<&[u8]> {
+        let has_only_keys = self.keys.iter().all(|missed| missed.table == Table::Data);
+        let is_only = self.users.len() == 1 && self.ranges.is_empty() && has_only_keys;
         self.first_user().filter(|_| is_only)
     }
 

@@ -1,8 +1,9 @@
 //! Brings a transaction to an end whose runs keep missing other data.
 //!
-//! All runs have the same seed, and what is locked does not change. So a run gets further than the
-//! one before it, unless its keys depend on the home shard's data or on the time. If it does not,
-//! it has *stalled*, and these two are made to stand still, one after the other:
+//! All runs have the same seed, and what is locked does not change: a transaction that inherits
+//! writes does not get here. So a run gets further than the one before it, unless its keys depend
+//! on the home shard's data or on the time. If it does not, it has *stalled*, and these two are
+//! made to stand still, one after the other:
 //!
 //! | a run of `kv.incr("hits/" .. kv.get(key) .. now())` | sees the time | afterwards |
 //! | --- | --- | --- |

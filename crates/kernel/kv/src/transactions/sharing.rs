@@ -17,9 +17,11 @@
 //!   nobody else can have written in between.
 //! - Writes under a shared lock are applied in the order of their commits, by Unlocks and by a
 //!   restore.
+//! - Nobody commits on top of inherited pages. A recovery can lose a predecessor's writes and keep
+//!   its successor's, which would damage a database or a collection.
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Effect, StoredCommit};
+use cirrus_proto::internal::v1::{Effect, StoredCommit, Table};
 
 use super::footprint::lock_name;
 
@@ -61,6 +63,11 @@ impl Inheritance {
         self.writes.extend_from_slice(writes);
         self.predecessors.push(predecessor.transaction_id);
         self.depth = self.depth.max(predecessor.depth.saturating_add(1));
+    }
+
+    /// Whether the heir may commit on top of it.
+    pub fn has_only_keys(&self) -> bool {
+        self.writes.iter().all(|write| write.table() == Table::Data)
     }
 
     /// Notes in the heir's commit record that it comes after its predecessors.

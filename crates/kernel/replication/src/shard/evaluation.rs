@@ -31,7 +31,7 @@ use crate::shard::evaluator::ThreadKind;
 use crate::shard::mailbox::Mailbox;
 use crate::shard::scheduler::{Event, PreparationJob, Prepared, RemoteView, Scheduler};
 use crate::shard::term::Leadership;
-use crate::shard::transactions::open::OpenIds;
+use crate::shard::transactions::open::OpenTransactions;
 use crate::state_view::SnapshotView;
 
 /// The error that is returned if evaluation cannot continue.
@@ -116,7 +116,7 @@ impl Evaluation {
         state: Arc<ShardState>,
         clock: Arc<ShardClock>,
         limits: CurrentLimits,
-        open: OpenIds,
+        open: OpenTransactions,
     ) -> Self {
         let batcher = Batcher {
             shard_id,

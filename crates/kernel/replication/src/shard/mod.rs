@@ -88,7 +88,7 @@ use crate::shard::mailbox::{Mailbox, Message};
 use crate::shard::read_index::{LedShard, ReadIndex};
 use crate::shard::scheduler::Scheduler;
 use crate::shard::sleep::Sleep;
-use crate::shard::transactions::open::OpenIds;
+use crate::shard::transactions::open::OpenTransactions;
 use crate::shard::transactions::{ContentionMeter, Handover};
 use crate::shard::unlogged::Confirmer;
 use crate::shard::waves::Waves;
@@ -129,7 +129,7 @@ pub struct Shard {
     executor_task: Mutex<Option<JoinHandle<()>>>,
     executor_steps: Arc<AtomicU64>,
     divergence: Divergence,
-    open: OpenIds,
+    open: OpenTransactions,
     quiescence: Quiescence,
     contention: Arc<ContentionMeter>,
 }
@@ -265,7 +265,7 @@ impl Shard {
         let clock = ShardClock::new(context.links.peers().clock().clone());
         let sleep = Sleep::new(group.clone(), context.timing.clone());
         let load = Arc::new(Load::default());
-        let open = OpenIds::default();
+        let open = OpenTransactions::default();
         let contention = Arc::new(ContentionMeter::new());
         let scheduler = Scheduler::new(
             shard_id,

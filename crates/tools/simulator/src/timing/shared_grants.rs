@@ -15,7 +15,8 @@ use super::cluster::{Cluster, NODES};
 use super::planned_changes::split_into;
 use crate::progress::PATIENCE;
 
-/// Only the last ticket has a key. A call that is told to fail does so after its writes.
+/// Only the last ticket has a key. Some calls also read a key that they cannot have fetched before
+/// their turn, or write the owner's database. One that is told to fail does so after its writes.
 const LIBRARY: &str = r#"
 function draw(caller, owner, fails)
     local number = kv.incr(owner)
@@ -23,6 +24,11 @@ function draw(caller, owner, fails)
     kv.delete(`\{{owner}}/{number - 1}`)
     kv.put(`\{{owner}}/{number}`, caller)
     kv.incr(`\{{caller}}drawn`)
+    if number % 100 == 50 then
+        assert(not kv.get(`\{{owner}}/{number + 1}`), "a later ticket exists")
+    elseif number % 100 == 0 then
+        sql.exec({ user = owner, dbname = "prizes" }, "INSERT INTO won VALUES (?)", number)
+    end
     assert(not fails, "sold out")
     return if last or number == 1 then number else 0
 end
@@ -35,6 +41,8 @@ end
 /// The first is in shard 1, and the others in shard 2. With four shards, each has its own.
 const USERS: [&str; 3] = ["bar", "foo", "a"];
 const FAILS_ONE_IN: u32 = 8;
+/// As in the library.
+const WINS_EVERY: usize = 100;
 
 const CROWD: usize = 16;
 /// Without shared grants, the crowd would draw no more tickets than one client.
@@ -118,6 +126,10 @@ type Drawing = oneshot::Receiver<Result<Vec<()>>>;
 impl Lottery {
     async fn create(client: Client) -> Result<Lottery> {
         client.admin().upload_library("lottery", LIBRARY).await?;
+        for user in USERS {
+            let prizes = client.database(user, "prizes");
+            prizes.execute("CREATE TABLE won (number)", ()).await?;
+        }
         Ok(Lottery {
             client,
             is_open: Cell::new(false),
@@ -171,6 +183,11 @@ impl Lottery {
 
             let kept = self.client.call("lottery.count_tickets", owner, ()).await?;
             ensure!(kept.as_i64() == Some(1), "{owner} keeps {kept:?} tickets");
+
+            let prizes = self.client.database(owner, "prizes");
+            let won = prizes.query("SELECT number FROM won", ()).await?.len();
+            let due = count / WINS_EVERY;
+            ensure!(won == due, "{owner} has {won} prizes after {count} tickets");
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ use crate::shard::prefetches;
 use crate::shard::scheduler::{Grants, LocalLocks, Scheduler, TIME_SLICE};
 use crate::shard::sealing::{Sealed, seal};
 use crate::shard::term::Leadership;
-use crate::shard::transactions::open::OpenIds;
+use crate::shard::transactions::open::OpenTransactions;
 use crate::state_view::StateView;
 
 /// A command whose preparation was outdated this often holds its shard up instead, so that it does
@@ -119,7 +119,7 @@ pub(super) struct Batcher {
     pub(super) state: Arc<ShardState>,
     pub(super) clock: Arc<ShardClock>,
     pub(super) limits: CurrentLimits,
-    pub(super) open: OpenIds,
+    pub(super) open: OpenTransactions,
     /// Whether the last batch ended at a command that needs the shard's thread.
     pub(super) needs_own_thread: bool,
     /// How long a simulated disk has made the last batch wait.

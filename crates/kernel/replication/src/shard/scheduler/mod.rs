@@ -450,7 +450,8 @@ impl Scheduler {
         }
 
         // The blocked commands may be waiting for the end of this very transaction.
-        let permit = if envelope.holds_local_lock() {
+        let is_unlock = matches!(envelope.command.kind, Some(Kind::Unlock(_)));
+        let permit = if is_unlock || envelope.holds_local_lock() {
             Ok(self.blocked.acquire_beyond_limit())
         } else {
             self.blocked.try_acquire(Self::tenant_of(&envelope))

@@ -22,6 +22,8 @@ pub(super) const GRACE_MIN: Duration = Duration::from_millis(100);
 
 /// A new call looks for one of its own user among this many of the oldest waiters.
 const ELDERS_MAX: usize = 64;
+/// It borrows no more age than this, or a waiter that is stuck would put all of its user's calls first.
+const BORROWED_AGE_MAX_MS: u64 = 500;
 
 /// What a waiter waits for, or has last waited for.
 #[derive(Debug, PartialEq, Eq)]
@@ -179,16 +181,18 @@ impl Waiters {
     }
 
     /// Returns when the oldest waiter of a call's user got its place. With that age, the user's calls
-    /// win and lose their conflicts together, and so can share grants. Nobody starves, since a
-    /// borrowed age is not passed on.
+    /// win and lose their conflicts together, and so can share grants. A borrowed age is not passed
+    /// on.
     fn elders_time_ms(&self, envelope: &Envelope) -> Option<u64> {
         let user = envelope.user();
         if user.is_empty() || !matches!(envelope.command.kind, Some(Kind::Call(_))) {
             return None;
         }
 
+        let earliest_ms = self.now_ms.saturating_sub(BORROWED_AGE_MAX_MS);
         let mut elders = self.all.values().take(ELDERS_MAX);
-        let elder = elders.find(|waiter| waiter.user == user)?;
+        let elder =
+            elders.find(|waiter| waiter.enlisted_at_ms >= earliest_ms && waiter.user == user)?;
         Some(elder.enlisted_at_ms)
     }
 

@@ -16,11 +16,11 @@ pub(super) struct Heir {
 
 /// The open transactions, by id. Most never inherit anything.
 #[derive(Clone, Default)]
-pub(crate) struct OpenIds {
+pub(crate) struct OpenTransactions {
     heirs: Arc<Mutex<BTreeMap<u64, Option<Heir>>>>,
 }
 
-impl OpenIds {
+impl OpenTransactions {
     pub(crate) fn contains(&self, transaction_id: u64) -> bool {
         self.lock().contains_key(&transaction_id)
     }

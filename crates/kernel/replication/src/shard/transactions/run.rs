@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Handover;
-use super::open::{Heir, OpenIds};
+use super::open::{Heir, OpenTransactions};
 use crate::shard::Shard;
 use crate::shard::mailbox::{CommandResult, Envelope};
 use crate::shard::term::Leadership;
@@ -23,7 +23,7 @@ use crate::shard::term::Leadership;
 pub struct OpenTransaction {
     id: u64,
     term: u64,
-    open: OpenIds,
+    open: OpenTransactions,
 }
 
 impl Drop for OpenTransaction {
@@ -42,8 +42,11 @@ pub enum RunOutcome {
     Incomplete(Needs),
     /// The run was discarded, and the transaction must release its locks and begin again.
     Conflict,
-    /// The same, since the term has ended, this node and another shard disagree on whether a user
-    /// was erased, or the run cannot use what it has inherited. That may last a while.
+    /// The same, but without shared locks: it cannot commit on top of what it has inherited, or
+    /// misses data, which the next predecessor may change again.
+    NeedsOwnLocks,
+    /// Like a conflict, since the term has ended, or this node and another shard disagree on whether
+    /// a user was erased. That may last a while.
     Closed,
 }
 
@@ -52,7 +55,7 @@ pub(crate) struct Run {
     transaction_id: u64,
     term: u64,
     home_slot: u32,
-    open: OpenIds,
+    open: OpenTransactions,
     /// The answers to its Locks, without what it has inherited.
     pub(crate) remote: Arc<RemoteData>,
     /// If it holds locks, it waits for others only until then.
@@ -75,7 +78,9 @@ impl Run {
         // A preparation has not seen inherited writes, and a fixed time may be earlier than they.
         let may_inherit = !is_prepared && self.remote.fixed_time_ms.is_none();
         let is_usable = match self.open.lock().get(&self.transaction_id) {
-            Some(Some(heir)) => may_inherit && heir.epoch == leading.epoch,
+            Some(Some(heir)) => {
+                may_inherit && heir.epoch == leading.epoch && heir.inheritance.has_only_keys()
+            }
             Some(None) => true,
             None => false,
         };
@@ -248,7 +253,13 @@ impl OpenTransaction {
         // A discarded run has had no effect, so the client may give up again.
         if let Some(discarded) = run.discarded.lock().take() {
             client.ticket.unclaim();
-            return discarded;
+            let has_inherited = matches!(self.open.lock().get(&self.id), Some(Some(_)));
+            return match discarded {
+                RunOutcome::Incomplete(_) | RunOutcome::Closed if has_inherited => {
+                    RunOutcome::NeedsOwnLocks
+                }
+                _ => discarded,
+            };
         }
         let commit = run.commit.lock().take();
         RunOutcome::Ended(Box::new(result), commit)
