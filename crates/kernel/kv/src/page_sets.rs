@@ -351,7 +351,10 @@ mod tests {
     }
 
     fn sweep_once(shard: &mut MemoryShard) -> SweepOutcome {
-        shard.try_run(sweep::<TestSet>).unwrap()
+        let request = SweepPages::default();
+        shard
+            .try_run(|transaction| sweep::<TestSet>(request, transaction))
+            .unwrap()
     }
 
     fn count_pages(shard: &MemoryShard, set: &TestSet) -> usize {

@@ -245,7 +245,8 @@ test("slow requests that keep 32 pipelines open hold up no later request", async
 test("a burst for which a node refuses pipelines takes 512 connections at most", async (context) => {
   const network = await networkOnSockets(context);
   const sums = startIncrements(network, 768);
-  for (let count = 0; count < 3; count++) (await network.next(pipeline)).refuse({ code: UNIMPLEMENTED, reason: "UNSUPPORTED" });
+  const refused = [await network.next(pipeline), await network.next(pipeline), await network.next(pipeline)];
+  for (const sent of refused) sent.refuse({ code: UNIMPLEMENTED, reason: "UNSUPPORTED" });
   const plain = [];
   while (plain.length < 512) plain.push(await network.next(increment));
   await assert.rejects(network.db.increment("key", 1, { timeoutMs: 50 }), { code: "DEADLINE_EXCEEDED", outcomeUnknown: false });

@@ -9,6 +9,7 @@ mod reads;
 mod schedules;
 mod sessions;
 mod shard;
+mod sharing;
 mod tenants;
 mod transactions;
 mod users;

@@ -15,21 +15,20 @@ use super::cluster::{Cluster, NODES};
 use super::planned_changes::split_into;
 use crate::progress::PATIENCE;
 
-/// Only the last ticket has a key. Some calls also read a key that they cannot have fetched before
-/// their turn, or write the owner's database. One that is told to fail does so after its writes.
+/// Only the last ticket has a key. See [`TWISTS`] for `twist`.
 const LIBRARY: &str = r#"
-function draw(caller, owner, fails)
+function draw(caller, owner, twist)
     local number = kv.incr(owner)
     local last = kv.get(`\{{owner}}/{number - 1}`)
     kv.delete(`\{{owner}}/{number - 1}`)
     kv.put(`\{{owner}}/{number}`, caller)
     kv.incr(`\{{caller}}drawn`)
-    if number % 100 == 50 then
+    if twist == "looks ahead" then
         assert(not kv.get(`\{{owner}}/{number + 1}`), "a later ticket exists")
-    elseif number % 100 == 0 then
+    elseif twist == "wins" then
         sql.exec({ user = owner, dbname = "prizes" }, "INSERT INTO won VALUES (?)", number)
     end
-    assert(not fails, "sold out")
+    assert(twist ~= "fails", "sold out")
     return if last or number == 1 then number else 0
 end
 
@@ -40,13 +39,14 @@ end
 
 /// The first is in shard 1, and the others in shard 2. With four shards, each has its own.
 const USERS: [&str; 3] = ["bar", "foo", "a"];
-const FAILS_ONE_IN: u32 = 8;
-/// As in the library.
-const WINS_EVERY: usize = 100;
+/// A call may fail after its writes, read a key that it cannot have fetched before its turn, or
+/// write the owner's database.
+const TWISTS: [&str; 3] = ["fails", "looks ahead", "wins"];
+const TWIST_ONE_IN: u32 = 5;
 
 const CROWD: usize = 16;
 /// Without shared grants, the crowd would draw no more tickets than one client.
-const CROWD_GAIN_MIN: usize = 3;
+const CROWD_GAIN_MIN: usize = 4;
 const CLIENTS_OF_A_PAIR: usize = 3;
 const PHASE: Duration = Duration::from_secs(3);
 
@@ -60,6 +60,8 @@ struct Pair {
 struct Lottery {
     client: Client,
     is_open: Cell<bool>,
+    has_twists: Cell<bool>,
+    wins: Cell<usize>,
     /// The numbers that were drawn, for each owner.
     tickets: RefCell<[Vec<i64>; USERS.len()]>,
 }
@@ -109,6 +111,7 @@ fn draw_through_faults(cluster: &mut Cluster, lottery: &Rc<Lottery>) -> Result<(
         }
     }
 
+    lottery.has_twists.set(true);
     let drawing = lottery.open(cluster, pairs);
     for node in NODES {
         cluster.run_for(PHASE)?;
@@ -133,6 +136,8 @@ impl Lottery {
         Ok(Lottery {
             client,
             is_open: Cell::new(false),
+            has_twists: Cell::new(false),
+            wins: Cell::new(0),
             tickets: RefCell::default(),
         })
     }
@@ -154,16 +159,21 @@ impl Lottery {
 
     async fn keep_drawing(&self, pair: Pair) -> Result<()> {
         while self.is_open.get() {
-            let fails = rand::random_ratio(1, FAILS_ONE_IN);
+            let mut twist = "none";
+            if self.has_twists.get() && rand::random_ratio(1, TWIST_ONE_IN) {
+                twist = TWISTS[rand::random_range(0..TWISTS.len())];
+            }
             let keys = CallOptions::new().also_key(USERS[pair.owner]);
             let caller = USERS[pair.caller];
-            let drawn = self.client.call_with("lottery.draw", caller, [fails], keys);
+            let drawn = self.client.call_with("lottery.draw", caller, [twist], keys);
 
             match drawn.await {
-                Err(error) if fails && error.reason() == Some(Reason::ProcedureFailed) => {}
+                Err(error)
+                    if twist == "fails" && error.reason() == Some(Reason::ProcedureFailed) => {}
                 drawn => {
                     let number = drawn?.as_i64().context("a ticket's number")?;
                     self.tickets.borrow_mut()[pair.owner].push(number);
+                    self.wins.update(|wins| wins + usize::from(twist == "wins"));
                 }
             }
         }
@@ -171,6 +181,7 @@ impl Lottery {
     }
 
     async fn check(&self) -> Result<()> {
+        let mut prize_count = 0;
         for (owner, mut numbers) in USERS.into_iter().zip(self.tickets.take()) {
             numbers.sort_unstable();
             let wrong = numbers.iter().zip(1..).find(|(drawn, due)| *drawn != due);
@@ -185,10 +196,15 @@ impl Lottery {
             ensure!(kept.as_i64() == Some(1), "{owner} keeps {kept:?} tickets");
 
             let prizes = self.client.database(owner, "prizes");
-            let won = prizes.query("SELECT number FROM won", ()).await?.len();
-            let due = count / WINS_EVERY;
-            ensure!(won == due, "{owner} has {won} prizes after {count} tickets");
+            prize_count += prizes
+                .query("SELECT number FROM won", ())
+                .await?
+                .iter()
+                .count();
         }
+
+        let wins = self.wins.get();
+        ensure!(prize_count == wins, "{prize_count} prizes for {wins} wins");
         Ok(())
     }
 }

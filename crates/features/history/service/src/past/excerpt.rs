@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn no_write_counts_that_builds_on_a_merge_after_the_moment() {
-        let database = DatabaseId::new(0, BOB.into(), "notes");
+        let database = DatabaseId::new(0, BOB, "notes");
         let entry = |contents: &'static str| {
             effect::put(Table::Objects, entry_key(&database).into(), contents.into())
         };
