@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `cirrus-kv` owns what the shards store, and `cirrus-replication` decides who waits for a lock.
-//! This crate only sends commands. `docs/internals/cluster.md` explains the protocol.
+//! This crate only sends commands. `docs/internals/transactions.md` explains the protocol.
 //!
 //! Invariants:
 //! - Locks are released without their writes only once their transaction cannot commit any more.

@@ -41,8 +41,8 @@
 //! 3. All parts of a lock have the same transaction and token, and lie in the buckets that its
 //!    receipt names. So an Unlock need not look in any others.
 //! 4. Adding a lock clears no bit. Removing one sets none, and clears only those that it names.
-//! 5. No two transactions hold the same user, unless they share a grant. While one holds a range, no
-//!    other holds any user. Several may hold ranges. One transaction may hold a user twice, with
+//! 5. No two transactions hold the same user, unless they share a grant. While one holds a range,
+//!    no other holds any user. Several may hold ranges. One transaction may hold a user twice, with
 //!    different tokens, if a copy of its Lock arrives late.
 //!
 //! The first four are asserted for what this module writes, but not for what it reads, since stored

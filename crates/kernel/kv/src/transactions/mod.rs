@@ -11,7 +11,8 @@
 //! Invariants:
 //! - A run that has met a lock, or has missed data of another shard, has no effects.
 //! - A lock on a user is exclusive, except among the transactions that share a grant: see
-//!   `sharing`. A lock on a range only keeps writers out: its holder locks each user that it writes.
+//!   `sharing`. A lock on a range only keeps writers out: its holder locks each user that it
+//!   writes.
 //! - Only an Unlock drops a lock, and it applies its writes only if it finds a lock with one of its
 //!   tokens.
 //!

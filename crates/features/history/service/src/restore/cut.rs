@@ -203,8 +203,8 @@ impl Cut {
 }
 
 /// Returns the writes of committed transactions that their shards have not applied at the cut, with
-/// their slots, in order. They are still sealed. A shard has not applied them if it holds a lock with one of
-/// the record's tokens. All other locks belong to no commit, and just vanish.
+/// their slots, in order. They are still sealed. A shard has not applied them if it holds a lock
+/// with one of the record's tokens. All other locks belong to no commit, and just vanish.
 pub(super) fn outstanding_writes<'l>(
     shards: &[(SlotRange, &'l Ledger)],
 ) -> Vec<(SlotRange, &'l Effect)> {

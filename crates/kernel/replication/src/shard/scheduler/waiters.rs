@@ -22,7 +22,8 @@ pub(super) const GRACE_MIN: Duration = Duration::from_millis(100);
 
 /// A new call looks for one of its own user among this many of the oldest waiters.
 const ELDERS_MAX: usize = 64;
-/// It borrows no more age than this, or a waiter that is stuck would put all of its user's calls first.
+/// It borrows no more age than this, or a waiter that is stuck would put all of its user's calls
+/// first.
 const BORROWED_AGE_MAX_MS: u64 = 500;
 
 /// What a waiter waits for, or has last waited for.
@@ -180,9 +181,9 @@ impl Waiters {
         }
     }
 
-    /// Returns when the oldest waiter of a call's user got its place. With that age, the user's calls
-    /// win and lose their conflicts together, and so can share grants. A borrowed age is not passed
-    /// on.
+    /// Returns when the oldest waiter of a call's user got its place. With that age, the user's
+    /// calls win and lose their conflicts together, and so can share grants. A borrowed age is not
+    /// passed on.
     fn elders_time_ms(&self, envelope: &Envelope) -> Option<u64> {
         let user = envelope.user();
         if user.is_empty() || !matches!(envelope.command.kind, Some(Kind::Call(_))) {

@@ -45,8 +45,8 @@ pub enum RunOutcome {
     /// The same, but without shared locks: it cannot commit on top of what it has inherited, or
     /// misses data, which the next predecessor may change again.
     NeedsOwnLocks,
-    /// Like a conflict, since the term has ended, or this node and another shard disagree on whether
-    /// a user was erased. That may last a while.
+    /// Like a conflict, since the term has ended, or this node and another shard disagree on
+    /// whether a user was erased. That may last a while.
     Closed,
 }
 
