@@ -196,11 +196,7 @@ impl Lottery {
             ensure!(kept.as_i64() == Some(1), "{owner} keeps {kept:?} tickets");
 
             let prizes = self.client.database(owner, "prizes");
-            prize_count += prizes
-                .query("SELECT number FROM won", ())
-                .await?
-                .iter()
-                .count();
+            prize_count += prizes.query("SELECT number FROM won", ()).await?.len();
         }
 
         let wins = self.wins.get();
