@@ -157,8 +157,8 @@ impl Coordinator {
         Ok(Some(ticket))
     }
 
-    /// Whether a call only needs keys of one user of another shard, whom it names. Others of its own
-    /// user cannot change that, and those that need the same one should arrive with it.
+    /// Whether a call only needs keys of one user of another shard, whom it names. Other calls of
+    /// its own user cannot change that, and those that need the same user should arrive with it.
     fn needs_no_turn(&self, handover: &Handover) -> bool {
         let Some(needed) = handover.needs.only_owner_of_keys() else {
             return false;

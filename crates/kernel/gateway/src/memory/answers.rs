@@ -168,8 +168,8 @@ impl ConnectionAnswers {
         )
     }
 
-    /// Like [`Self::dropped`], on the connection of a node that forwards the commands of many
-    /// clients. Their answers are only dropped at this node's limit.
+    /// Returns a failure if a command's answer to another node must be dropped. That connection
+    /// serves many clients, so it may exceed its own limit until this node has reached its limit.
     pub fn dropped_for_peer(&self, answer_bytes: impl FnOnce() -> usize) -> Option<Failure> {
         if !self.answers.is_full() {
             return None;
